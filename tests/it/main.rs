@@ -42,6 +42,7 @@ mod timers;
 mod transaction;
 mod transfer;
 mod unordered;
+mod writers;
 
 /// The allocator of the broker binary. Most brokers of these tests run in this process.
 #[global_allocator]

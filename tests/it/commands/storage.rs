@@ -1,13 +1,10 @@
 //! Bounded storage as an operator meets it: size limits, expiry, warnings, compaction and a full disk.
 
-use std::path::PathBuf;
-use std::process::Command;
-
 use futures_util::future::join;
 use serde_json::{Value, json};
 
 use super::{answers, says, script};
-use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, Reply, Road, TestBroker, eventually, report_skipped};
+use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, Reply, Road, SmallDisk, TestBroker, eventually};
 
 /// An item that takes about `bytes` after compression.
 fn item(queue: &str, bytes: usize) -> Value {
@@ -242,28 +239,10 @@ async fn stream_queries_are_listed_and_deleted_with_their_state_and_group() {
     }
 }
 
-struct Mounted(PathBuf);
-
-impl Drop for Mounted {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_refuses_pushes_and_recovers_after_a_deletion() {
     let mut process = BrokerProcess::start().await;
-    process.terminate();
-    let mount = Command::new("mount")
-        .args(["-t", "tmpfs", "-o", "size=112m,mode=755", "tmpfs"])
-        .arg(process.data_dir())
-        .output();
-    if !mount.is_ok_and(|output| output.status.success()) {
-        report_skipped("this user may not mount a file system");
-        return;
-    }
-    let _disk = Mounted(process.data_dir());
-    process.restart().await;
+    let Some(_disk) = SmallDisk::under(&mut process, 112).await else { return };
     let (broker, large) = (process.client(), item("large", 500_000));
     eventually(6 * PATIENCE, async || {
         let is_refused = push(&broker, &large).await.text.contains("disk_space");

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::harness::{Client, Database, PATIENCE, Pop, Popped, Reply, eventually};
 
 /// Part of every payload that a test erases.
-const SECRET: &str = "erase-me@example.com";
+pub const SECRET: &str = "erase-me@example.com";
 
 /// Sends a `DELETE` to a path below `/api/v1/resources/queues/`.
 pub async fn delete(client: &Client, path: &str) -> Reply {
@@ -54,7 +54,7 @@ async fn spread(client: &Client, id: &str) {
 }
 
 /// The tables of the schema in which [`SECRET`] occurs, as text, as bytes or in a compressed segment.
-async fn tables_with_secret(db: &Database) -> Vec<String> {
+pub async fn tables_with_secret(db: &Database) -> Vec<String> {
     let sql = "SELECT tablename::text FROM pg_tables WHERE schemaname = 'queen' ORDER BY 1";
     let tables: Vec<String> = sqlx::query_scalar(sql).fetch_all(&db.pool).await.unwrap();
     let holds = "strpos(t::text, $1) > 0 OR strpos(t::text, encode(convert_to($1, 'UTF8'), 'hex')) > 0";

@@ -21,6 +21,7 @@ mod raw_http;
 mod repeatable;
 mod rows;
 mod server;
+mod small_disk;
 pub mod unusual;
 
 pub use brokers::{Broker, Road, TestBroker, migrate, without_statistics};
@@ -41,6 +42,7 @@ pub use proxy::{Cut, Proxy};
 pub use raw_http::{disconnect, exchange, hang_up, open, start_long_polls};
 pub use repeatable::{draw, number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};
+pub use small_disk::SmallDisk;
 pub use server::{Server, Tls, Upstream};
 
 use std::io::Write;
