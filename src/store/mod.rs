@@ -203,7 +203,7 @@ impl Store {
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
             wal_budget: Arc::default(),
-copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
+            copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
         })
     }
 
@@ -225,7 +225,7 @@ copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
             wal_budget: Arc::default(),
-copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
+            copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
         }
     }
 

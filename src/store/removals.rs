@@ -272,12 +272,13 @@ async fn lock_queues_of(
 /// Locks a `queen.removals` row and reads the next partitions to clean up. `None` if the row is gone or locked.
 async fn next_page(tx: &mut Connection, removal: RemovalId, bounds: StepBounds) -> StoreResult<Option<Page>> {
     type Entry = (i32, Option<String>, Option<i32>, Option<String>);
-    let entry: Option<Entry> =
-        sqlx::query_as("SELECT queue_id, queue_name, group_id, after FROM queen.removals WHERE id = $1 FOR UPDATE SKIP LOCKED")
-            .bind(removal.0)
-            .fetch_optional(&mut *tx)
-            .timed("removing rows")
-            .await?;
+    let entry: Option<Entry> = sqlx::query_as(
+        "SELECT queue_id, queue_name, group_id, after FROM queen.removals WHERE id = $1 FOR UPDATE SKIP LOCKED",
+    )
+    .bind(removal.0)
+    .fetch_optional(&mut *tx)
+    .timed("removing rows")
+    .await?;
     let Some((queue, queue_name, group, after)) = entry else { return Ok(None) };
     let rows: Vec<(i64, String)> = sqlx::query_as(
         "SELECT id, name FROM queen.log_partitions WHERE queue_id = $1 AND name >= coalesce($2, '') \

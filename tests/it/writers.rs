@@ -97,7 +97,8 @@ impl Bench {
             self.sqs.create(queue, json!({})).await.unwrap();
         }
         let ordered = !queue.starts_with("sqs") && !queue.ends_with("unordered");
-        self.merge(queue, json!({"ordered": ordered, "encryptionEnabled": is_secret && self.guard == Encryption})).await;
+        self.merge(queue, json!({"ordered": ordered, "encryptionEnabled": is_secret && self.guard == Encryption}))
+            .await;
         let payload = if is_secret { SECRET } else { "public" };
         self.client.push(json!([{"queue": queue, "transactionId": "m", "payload": payload}])).await;
         let seconds = if queue == "letter-expiry" { 1 } else { 3600 };
@@ -115,7 +116,8 @@ impl Bench {
             "push-delayed" => post("/api/v1/push", json!({"items": [delayed]})),
             "transaction" => post("/api/v1/transaction", json!({"operations": [item]})),
             "timer" => {
-                let payload = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, json!(SECRET).to_string());
+                let payload =
+                    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, json!(SECRET).to_string());
                 let timer = json!({"op": "schedule", "queue": queue, "timerKey": "k", "delayMs": 3_600_000, "txn": "t", "payload": payload});
                 post("/api/v1/timers", json!([timer]))
             }
@@ -124,12 +126,18 @@ impl Bench {
                 Write::Sql(format!("UPDATE queen.timers SET fire_at = now() WHERE queue = '{queue}'"))
             }
             "stream-output" => self.cycle(queue, &popped, "push_items", item).await,
-            "stream-state" => self.cycle(queue, &popped, "state_ops", json!({"type": "upsert", "key": "k", "value": SECRET})).await,
+            "stream-state" => {
+                self.cycle(queue, &popped, "state_ops", json!({"type": "upsert", "key": "k", "value": SECRET})).await
+            }
             "sqs-send" => Write::Sqs("SendMessage", json!({"QueueUrl": queue, "MessageBody": SECRET})),
-            "sqs-delayed" => Write::Sqs("SendMessage", json!({"QueueUrl": queue, "MessageBody": SECRET, "DelaySeconds": 900})),
+            "sqs-delayed" => {
+                Write::Sqs("SendMessage", json!({"QueueUrl": queue, "MessageBody": SECRET, "DelaySeconds": 900}))
+            }
             "sql-push" => Write::Sql(format!(r#"SELECT queen.push('{queue}', 'p', '"{SECRET}"')"#)),
             "sql-many" => Write::Sql(format!(r#"SELECT queen.push_many('{queue}', ARRAY['p'], ARRAY['"{SECRET}"'])"#)),
-            "sql-delayed" => Write::Sql(format!(r#"SELECT queen.push('{queue}', 'p', '"{SECRET}"', NULL, '{{"delayMs": 3600000}}')"#)),
+            "sql-delayed" => Write::Sql(format!(
+                r#"SELECT queen.push('{queue}', 'p', '"{SECRET}"', NULL, '{{"delayMs": 3600000}}')"#
+            )),
             "letter-ack" => post("/api/v1/ack", nack),
             "letter-transaction" => post("/api/v1/transaction", json!({"operations": [nack]})),
             "letter-sql" => Write::Sql(format!("SELECT queen.ack('{}', 'm', 'dlq')", popped.lease_id)),
@@ -138,7 +146,9 @@ impl Bench {
                 Write::Pop(Pop::partition(queue, "Default").group("g").wait_ms(2_000))
             }
             "key" => post("/api/v1/kv", json!([{"op": "put", "ns": queue, "key": "k", "value": 1, "forever": true}])),
-            "trace" => post("/api/v1/traces", json!({"transactionId": "m", "partitionId": popped.partition_id, "data": {}})),
+            "trace" => {
+                post("/api/v1/traces", json!({"transactionId": "m", "partitionId": popped.partition_id, "data": {}}))
+            }
             _ => self.copy(queue).await,
         }
     }
@@ -175,13 +185,17 @@ impl Bench {
     }
 
     async fn arn(&self, queue: &str) -> Value {
-        let read = self.sqs.call("GetQueueAttributes", json!({"QueueUrl": queue, "AttributeNames": ["QueueArn"]})).await;
+        let read =
+            self.sqs.call("GetQueueAttributes", json!({"QueueUrl": queue, "AttributeNames": ["QueueArn"]})).await;
         read.unwrap()["Attributes"]["QueueArn"].take()
     }
 
     async fn redrive(&self, from: &str, to: &str) {
         let policy = json!({"deadLetterTargetArn": self.arn(to).await, "maxReceiveCount": 1}).to_string();
-        self.sqs.call("SetQueueAttributes", json!({"QueueUrl": from, "Attributes": {"RedrivePolicy": policy}})).await.unwrap();
+        self.sqs
+            .call("SetQueueAttributes", json!({"QueueUrl": from, "Attributes": {"RedrivePolicy": policy}}))
+            .await
+            .unwrap();
     }
 
     /// Returns the response, for the message of a failed assertion.

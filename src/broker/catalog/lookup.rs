@@ -124,10 +124,16 @@ impl Batch for FindQueues {
 
 impl FindQueues {
     /// Returns the missing queues that the pops among `jobs` may create.
-    async fn created_by_pops(&self, jobs: &[QueueJob], found: &HashMap<QueueName, Arc<QueueRow>>) -> StoreResult<Vec<QueueName>> {
+    async fn created_by_pops(
+        &self,
+        jobs: &[QueueJob],
+        found: &HashMap<QueueName, Arc<QueueRow>>,
+    ) -> StoreResult<Vec<QueueName>> {
         let mut names = Vec::new();
         for job in jobs {
-            if let IfMissing::CreateForPop(subscription) = &job.if_missing && !found.contains_key(&subscription.queue) {
+            if let IfMissing::CreateForPop(subscription) = &job.if_missing
+                && !found.contains_key(&subscription.queue)
+            {
                 names.push(subscription.queue.clone());
             }
         }
@@ -163,7 +169,11 @@ impl FindQueues {
             }
         }
         let subscriptions = jobs.iter().filter_map(|job| match &job.if_missing {
-            IfMissing::Subscribe(subscription) | IfMissing::CreateForPop(subscription) if !found.contains_key(&subscription.queue) => Some(subscription),
+            IfMissing::Subscribe(subscription) | IfMissing::CreateForPop(subscription)
+                if !found.contains_key(&subscription.queue) =>
+            {
+                Some(subscription)
+            }
             _ => None,
         });
         let subscriptions: Vec<&QueueSubscription> = subscriptions.collect();

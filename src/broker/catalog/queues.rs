@@ -65,7 +65,8 @@ impl QueueDirectory {
             return Ok(Some(queue));
         }
         let subscription = QueueSubscription { queue: name.clone(), group: group.to_owned(), wanted };
-        let if_missing = if creates { IfMissing::CreateForPop(subscription) } else { IfMissing::Subscribe(subscription) };
+        let if_missing =
+            if creates { IfMissing::CreateForPop(subscription) } else { IfMissing::Subscribe(subscription) };
         Ok(self.read(vec![name.clone()], if_missing).await?.pop())
     }
 

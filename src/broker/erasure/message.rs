@@ -105,7 +105,11 @@ impl<'a> Removal<'a> {
         while let Some(after) = &next
             && self.renew().await?
         {
-            let deleted = self.eraser.store.delete_sources(self.queue, extent, after, self.erasure.filter(|_| !self.is_awaited)).await;
+            let deleted = self
+                .eraser
+                .store
+                .delete_sources(self.queue, extent, after, self.erasure.filter(|_| !self.is_awaited))
+                .await;
             if let Some(deleted) = unless_locked(deleted, self.deadline).await? {
                 self.erased.counts.messages += deleted.counts.messages;
                 self.erased.counts.dead_letters += deleted.counts.dead_letters;
@@ -129,7 +133,10 @@ impl<'a> Removal<'a> {
             let span = Span { partition, first: ends.start.max(searched_below), last: Offset(ends.end.0 - 1) };
             self.search(queue, span).await?;
             searched_below = ends.end;
-            if pass + 1 == PASSES_MAX && let Some(erasure) = self.erasure && self.renew().await? {
+            if pass + 1 == PASSES_MAX
+                && let Some(erasure) = self.erasure
+                && self.renew().await?
+            {
                 eraser.store.delete_records_of(erasure, partition, self.wanted.text).await?;
                 eraser.activity.touched(queue);
                 eraser.limits.queue_sizes().invalidate(self.queue);

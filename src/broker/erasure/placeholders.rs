@@ -61,7 +61,8 @@ impl<'a> Wanted<'a> {
     }
 
     fn matches(self, frame: &Frame<'_>, offset: i64) -> bool {
-        let is_itself = frame.transaction_id.map_or(self.uuid == Some(frame.id), |id| id == self.text) && self.below.is_none_or(|below| offset < below.0);
+        let is_itself = frame.transaction_id.map_or(self.uuid == Some(frame.id), |id| id == self.text)
+            && self.below.is_none_or(|below| offset < below.0);
         let is_copy = || frame.headers.and_then(headers::original_transaction_id).is_some_and(|id| id == self.text);
         // A redrive gives an SQS message a new transaction id, but SQS clients know only its message id.
         let is_redriven = || {

@@ -111,7 +111,11 @@ impl Limits {
 
     /// Like [`Limits::admit_stored`], for messages that the broker copies. They also count against the tenant's storage, but
     /// not against its rate, which would throttle its producers.
-    pub fn admit_copies<'a>(&self, tenant: TenantId, messages: impl Iterator<Item = (&'a str, usize)> + Clone) -> BrokerResult<()> {
+    pub fn admit_copies<'a>(
+        &self,
+        tenant: TenantId,
+        messages: impl Iterator<Item = (&'a str, usize)> + Clone,
+    ) -> BrokerResult<()> {
         self.admit_stored(tenant, messages.clone())?;
         let Some(limited) = self.of(tenant) else { return Ok(()) };
         if let Some(refusal) = limited.storage_refusal().filter(|_| limited.is_full()) {

@@ -94,15 +94,24 @@ impl Timers {
 
     /// Applies one request's timer operations in memory, and returns their results. None of them can fail.
     /// `originals` has the stored message for each delayed push that is a duplicate, by the index of its operation.
-    pub fn accept(&mut self, tenant: TenantId, operations: &[Operation], originals: &BTreeMap<usize, Original>) -> Vec<TimerResult> {
+    pub fn accept(
+        &mut self,
+        tenant: TenantId,
+        operations: &[Operation],
+        originals: &BTreeMap<usize, Original>,
+    ) -> Vec<TimerResult> {
         let mut answers = Vec::with_capacity(operations.len());
         for (nth, operation) in operations.iter().enumerate() {
             let at = (tenant, operation.name().clone());
             answers.push(match operation {
                 Operation::Schedule { message, delay, starts_at, .. } => match originals.get(&nth) {
-None => self.schedule(at, message, *delay, *starts_at),
-Some(original) => TimerResult { status: Status::Duplicate(original.offset), txn: Some(message.txn.clone()), set: Some((original.id, self.now.0)) },
-},
+                    None => self.schedule(at, message, *delay, *starts_at),
+                    Some(original) => TimerResult {
+                        status: Status::Duplicate(original.offset),
+                        txn: Some(message.txn.clone()),
+                        set: Some((original.id, self.now.0)),
+                    },
+                },
                 Operation::Cancel { txn, .. } => match self.pending.remove(&at) {
                     Some(pending) => {
                         self.changed.insert(at);

@@ -27,8 +27,13 @@ pub struct DelayedIds {
 
 impl DelayedIds {
     /// Leaves out the pushes that are due after every stored id has left the deduplication window.
-    pub(super) async fn of(queues: &QueueDirectory, tenant: TenantId, operations: &[Operation]) -> BrokerResult<Vec<DelayedIds>> {
-        let (mut found, mut parts) = (HashMap::<&str, Option<Queue>>::new(), BTreeMap::<PartitionKey, (Packed, Vec<usize>)>::new());
+    pub(super) async fn of(
+        queues: &QueueDirectory,
+        tenant: TenantId,
+        operations: &[Operation],
+    ) -> BrokerResult<Vec<DelayedIds>> {
+        let (mut found, mut parts) =
+            (HashMap::<&str, Option<Queue>>::new(), BTreeMap::<PartitionKey, (Packed, Vec<usize>)>::new());
         for (nth, operation) in operations.iter().enumerate() {
             let Operation::Schedule { name, message, delay: Some(delay), starts_at, .. } = operation else { continue };
             if !message.deduplicates {
@@ -44,7 +49,8 @@ impl DelayedIds {
             let wait = starts_at.map_or(now, |at| at.max(now)) - now + *delay;
             if wait < TimeDelta::seconds(queue.options.dedup_window_seconds.into()) {
                 let frame = Frame { id: id_due_at(now + wait), transaction_id: Some(&message.txn), ..Frame::default() };
-                let (packed, indexes) = parts.entry(PartitionKey { queue: queue.id, name: message.partition.clone() }).or_default();
+                let (packed, indexes) =
+                    parts.entry(PartitionKey { queue: queue.id, name: message.partition.clone() }).or_default();
                 packed.add(&frame, frame.transaction_hash());
                 indexes.push(nth);
             }

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use super::bundle::{Job, Refusal, StateResults, Verdict};
 use super::decide::{Decider, Evaluation, PartEffect, part_in, signals_below};
-use super::{delayed, letters};
 use super::meter::meter;
+use super::{delayed, letters};
 use crate::broker::ack::outcome::Change;
 use crate::broker::ack::resolve::decision::{self, AckStatus, AckVerdict, Effect};
 use crate::broker::concurrency::memory::Memory;
@@ -184,7 +184,11 @@ async fn flush_once(
                         let state_results = StateResults {
                             growth: decided.growth,
                             kv: keys.accept(job.tenant, decided),
-                            timers: timers.accept(job.tenant, &job.timers, &delayed::originals(state.append(), &job.delayed)),
+                            timers: timers.accept(
+                                job.tenant,
+                                &job.timers,
+                                &delayed::originals(state.append(), &job.delayed),
+                            ),
                             cycle: cycle.map_or_else(CycleResult::default, |cycle| CycleResult {
                                 added_bytes: cycle.added_bytes,
                                 queue: shards.accept(cycle, job.acks.first().map(|part| &*part.group)),

@@ -14,10 +14,10 @@ use crate::broker::ack::status::AckStatus;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::messages::append::Append;
 use crate::ids::{Offset, PartitionId};
-use crate::store::{Store, StoreResult};
 use crate::store::ack::letters::{FiledLetter, SourceRequest};
 use crate::store::dead_letters::LetterSource;
 use crate::store::error::corrupt;
+use crate::store::{Store, StoreResult};
 
 /// How many segments a batch reads in advance. No memory is reserved for them yet.
 const SOURCES_MAX: usize = 128;

@@ -82,9 +82,9 @@ pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<O
     for (nth, element) in elements.iter().enumerate() {
         let fields: Result<Fields<'_>, _> = serde_json::from_str(element.get());
         let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| {
-json::refuse_safeguards(fields.dry_run.0, fields.before.0).map_err(bad)?;
-operation(&fields, limits)
-});
+            json::refuse_safeguards(fields.dry_run.0, fields.before.0).map_err(bad)?;
+            operation(&fields, limits)
+        });
         unpacked += operation.as_ref().map_or(0, Operation::unpacked_bytes);
         if unpacked > UNPACKED_BYTES_MAX {
             let detail = format!("the payloads decompress to more than {UNPACKED_BYTES_MAX} bytes");

@@ -94,7 +94,9 @@ impl Store {
         after: &str,
         older_than: Option<Uuid>,
     ) -> StoreResult<DeletedSources> {
-        let query = sqlx::query_as("SELECT * FROM queen.erase_sources($1, $2, $3, $4, (SELECT erased_at FROM queen.erasures WHERE id = $6), $5)");
+        let query = sqlx::query_as(
+            "SELECT * FROM queen.erase_sources($1, $2, $3, $4, (SELECT erased_at FROM queen.erasures WHERE id = $6), $5)",
+        );
         let query = query.bind(queue.tenant.0).bind(queue.name).bind(extent.partition()).bind(extent.transaction_id());
         query.bind(after).bind(older_than).fetch_one(&self.pool).timed(DURING).await
     }
@@ -121,7 +123,8 @@ impl Store {
     /// Deletes the traces and the history of a message.
     pub async fn delete_records_of(&self, removal: Uuid, partition: PartitionId, id: &str) -> StoreResult<()> {
         let query = sqlx::query("SELECT queen.erase_records($1, $2, $3, $4, $5)").bind(removal).bind(partition.0);
-        let query = query.bind(self.ids().partition(partition)).bind(id).bind(TransactionHash::of(id).to_bytes().to_vec());
+        let query =
+            query.bind(self.ids().partition(partition)).bind(id).bind(TransactionHash::of(id).to_bytes().to_vec());
         query.execute(&self.pool).timed(DURING).await.map(drop)
     }
 

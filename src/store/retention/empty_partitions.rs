@@ -154,7 +154,12 @@ pub(in crate::store) async fn lock_cursors_of(tx: &mut Connection, partitions: &
 
 /// Deletes empty partitions and the rows that refer to them. The transaction must have locked all of their cursors.
 /// Traces stay, so their partitions' names are kept for erasures. `deleted_queue` names the queue if its row is gone.
-pub(in crate::store) async fn delete_partitions(tx: &mut Connection, ids: IdSpace, partitions: &[i64], deleted_queue: Option<&str>) -> StoreResult<()> {
+pub(in crate::store) async fn delete_partitions(
+    tx: &mut Connection,
+    ids: IdSpace,
+    partitions: &[i64],
+    deleted_queue: Option<&str>,
+) -> StoreResult<()> {
     let keep_names = sqlx::query(
         "INSERT INTO queen.former_partitions (wire_id, tenant, queue, partition) \
          SELECT u.wire_id, t.tenant, p.queue, p.name FROM unnest($1::bigint[], $2::uuid[]) AS u (id, wire_id), \
@@ -164,7 +169,13 @@ pub(in crate::store) async fn delete_partitions(tx: &mut Connection, ids: IdSpac
          WHERE p.queue IS NOT NULL ON CONFLICT DO NOTHING",
     );
     let wire_ids: Vec<Uuid> = partitions.iter().map(|id| ids.partition(PartitionId(*id))).collect();
-    keep_names.bind(partitions).bind(wire_ids).bind(deleted_queue).execute(&mut *tx).timed("removing partitions").await?;
+    keep_names
+        .bind(partitions)
+        .bind(wire_ids)
+        .bind(deleted_queue)
+        .execute(&mut *tx)
+        .timed("removing partitions")
+        .await?;
     for statement in [
         "DELETE FROM queen.log_consumers WHERE partition_id = ANY($1)",
         "DELETE FROM queen.deliveries WHERE partition_id = ANY($1)",

@@ -126,7 +126,11 @@ async fn a_group_counts_as_a_receiver_after_a_smaller_redelivery() {
             "expiry" => broker.db.expire_leases().await,
             "nack" => assert!(broker.ack_one(group, nack).await.success),
             "sql" => {
-                sqlx::query("SELECT queen.ack($1, 'a', 'retry')").bind(&popped.lease_id).execute(&broker.db.pool).await.unwrap();
+                sqlx::query("SELECT queen.ack($1, 'a', 'retry')")
+                    .bind(&popped.lease_id)
+                    .execute(&broker.db.pool)
+                    .await
+                    .unwrap();
             }
             _ => {
                 (nack["type"], nack["consumerGroup"]) = (json!("ack"), json!(group));

@@ -42,8 +42,8 @@ pub use proxy::{Cut, Proxy};
 pub use raw_http::{disconnect, exchange, hang_up, open, start_long_polls};
 pub use repeatable::{draw, number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};
-pub use small_disk::SmallDisk;
 pub use server::{Server, Tls, Upstream};
+pub use small_disk::SmallDisk;
 
 use std::io::Write;
 use std::time::Duration;

@@ -12,7 +12,8 @@ impl SmallDisk {
     pub async fn under(process: &mut BrokerProcess, mib: u32) -> Option<SmallDisk> {
         process.terminate();
         let options = format!("size={mib}m,mode=755");
-        let mount = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(process.data_dir()).output();
+        let mount =
+            Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(process.data_dir()).output();
         if !mount.is_ok_and(|output| output.status.success()) {
             report_skipped("this user may not mount a file system");
             return None;

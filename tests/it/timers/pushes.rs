@@ -120,7 +120,12 @@ async fn a_delayed_duplicate_is_reported_to_its_producer_or_else_counted_and_log
     let broker = process.client();
     let original = broker.push_ids("q", "Default", ["other", "known"]).await.remove(1);
     let (soon, after_window) = (json!((Utc::now() + TimeDelta::minutes(5)).to_rfc3339()), json!(7_200_000));
-    let items = [delayed("known"), delayed("overtaken"), item("known", "deliverAt", soon), item("known", "delayMs", after_window)];
+    let items = [
+        delayed("known"),
+        delayed("overtaken"),
+        item("known", "deliverAt", soon),
+        item("known", "delayMs", after_window),
+    ];
     let results = broker.push(json!(items)).await;
     let statuses: Vec<&str> = results.iter().map(|result| result.status.as_str()).collect();
     assert_eq!(statuses, ["duplicate", "queued", "duplicate", "queued"]);
