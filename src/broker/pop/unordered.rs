@@ -196,7 +196,7 @@ impl Deliverer {
                     lease: claimed.lease_id,
                     expires: Instant::now() + Duration::from_secs(seconds.unsigned_abs()),
                     offsets,
-                    is_awaited: queue.options.max_concurrency > 0,
+                    is_awaited: queue.options.max_concurrency > 0 || claimed.is_suspect && claimed.attempt > 1,
                 });
             }
         }

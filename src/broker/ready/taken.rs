@@ -75,6 +75,11 @@ impl Taken<'_> {
     pub fn block(&mut self, partition: PartitionId) {
         let until = Instant::now() + self.index.recheck_interval();
         self.settle(partition, Readiness::Hold { until, more: true, eager: false, lease: None });
+        self.wake_on_release(partition);
+    }
+
+    /// Ends the hold of a settled partition early when a lease of the group is released.
+    pub fn wake_on_release(&self, partition: PartitionId) {
         self.group.state().note_blocked(partition);
     }
 

@@ -55,6 +55,8 @@ impl Unordered {
             let plan = self.plan_exhausted(rest).await?;
             let changes = Arc::new(plan.changes);
             if self.ack.statements().change_deliveries(&changes).await?.is_none() {
+                // The next last delivery may be waiting for this one.
+                announcements(&changes).for_each(|(partition, change)| self.ack.settled(partition, change));
                 let letters = changes.letters.len() as u64;
                 metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
                 self.activity.count(Count::DeadLetters, letters);

@@ -339,5 +339,6 @@ fn report(taken: &mut Taken<'_>, takings: &Takings) {
         };
         taken.settle(visit.partition, readiness);
     }
+    takings.blocked.iter().for_each(|partition| taken.wake_on_release(*partition));
     taken.put_first();
 }

@@ -109,7 +109,8 @@ fn prepare<'a>(profile: &QueueProfile, entry: Params<'a>, trace: Option<&str>) -
         (_, Some(id)) => return Err(invalid_value(DEDUPLICATION_ID, id, NOT_FOR_THIS_TYPE)),
         (_, None) => {
             envelope.group = group.map(str::to_owned);
-            (DEFAULT_PARTITION, None)
+            // Partitions are served in turn, so one group's flood does not delay the others.
+            (group.unwrap_or(DEFAULT_PARTITION), None)
         }
     };
     Ok(Prepared { partition, payload: content::payload_of(body), envelope, delay_seconds, key, digests })

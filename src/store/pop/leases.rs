@@ -209,14 +209,15 @@ impl Store {
             " c ON true \
              CROSS JOIN LATERAL (SELECT greatest(c.committed, c.handed_out, p.log_start - 1) AS done) d \
              LEFT JOIN LATERAL ( \
-               SELECT greatest(q.max_deliveries - 2, 1) <= ( \
+               SELECT q.ordered AND greatest(q.max_deliveries - 2, 1) <= ( \
                    SELECT count(*) FROM unnest(k.expired_ends || k.batch_end) AS lease_end WHERE lease_end > d.done) \
                  OR EXISTS (SELECT FROM queen.deliveries WHERE k.next_due IS NOT NULL AND partition_id = u.id \
                    AND group_id = u.group_id AND due_at BETWEEN k.next_due AND statement_timestamp() \
-                   AND expiries + (lease_id IS NOT NULL)::int >= greatest(q.max_deliveries - 2, 1)) AS is_suspect \
-               FROM (SELECT max_deliveries FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
+                   AND queen.goes_alone(receives, failures, queen.expiries_of(expiries, lease_id), q.retry_limit, \
+                     q.max_deliveries)) AS is_suspect \
+               FROM (SELECT ordered, retry_limit, max_deliveries FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
                  LATERAL (SELECT expired_ends, batch_end, next_due FROM queen.log_consumers \
-                   WHERE q.max_deliveries > 0 AND partition_id = u.id AND",
+                   WHERE (q.max_deliveries > 0 OR NOT q.ordered) AND partition_id = u.id AND",
             newest!("group_id", "u.group_id"),
             ") k OFFSET 0) x ON true \
              CROSS JOIN LATERAL ( \

@@ -85,6 +85,8 @@ pub struct Takings {
     /// Whether a delayed message of the queue is due, but not yet in its partition.
     pub is_timer_due: bool,
     pub visits: Vec<Visit>,
+    /// The visited partitions in which a message waits until the group's current last delivery has ended.
+    pub blocked: Vec<PartitionId>,
     pub without_cursor: Vec<PartitionId>,
     /// A lease on the messages that have reached `maxDeliveries`. The caller must dead-letter them.
     pub exhausted: Option<LeaseId>,
@@ -251,6 +253,7 @@ fn takings_of(rows: impl IntoIterator<Item = (TakeRow, ReceiveTimes)>, demands: 
             "timer_due" => takings.is_timer_due = true,
             "redrive" => add_range(&mut takings.redrives, row, times, partition, reaper),
             "exhausted" => takings.exhausted = Some(reaper),
+            "blocked" => takings.blocked.push(partition),
             "no_cursor" => takings.without_cursor.push(partition),
             "visited" => {
                 let wait = row.wait.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());

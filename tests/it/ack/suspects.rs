@@ -130,7 +130,7 @@ async fn a_suspect_does_not_wait_for_a_full_batch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_suspect_of_an_unordered_queue_does_not_wait_for_a_full_batch() {
     let broker = TestBroker::start().await;
-    broker.configure("q", json!({ "ordered": false, "maxDeliveries": 3, "minPopWaitTime": 2000 })).await;
+    broker.configure("q", json!({ "ordered": false, "maxDeliveries": 2, "minPopWaitTime": 2000 })).await;
     broker.push_ids("q", "p", ["m0", "m1"]).await;
     assert_eq!(broker.pop(&named("q", "p")).await.messages.len(), 2);
     broker.db.execute("UPDATE queen.deliveries SET due_at = now()").await;

@@ -60,7 +60,7 @@ impl Cost {
         cost
     }
 
-    async fn read(db: &Database) -> Cost {
+    pub(super) async fn read(db: &Database) -> Cost {
         let statements: Vec<Statement> = sqlx::query_as(READ).fetch_all(&db.pool).await.unwrap();
         Cost(statements.into_iter().map(|statement| (statement.id, statement)).collect())
     }

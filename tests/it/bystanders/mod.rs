@@ -4,6 +4,7 @@
 //! made while the tables were small, which is the worst case.
 
 mod cost;
+mod jobs;
 mod operations;
 
 use serde_json::json;

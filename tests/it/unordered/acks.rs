@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{GROUP, complete, expire, jobs, jobs_on, take, unfinished};
 use crate::harness::{Message, PATIENCE, Pop, Road, TestBroker, eventually};
 
-fn transaction(items: Vec<Value>) -> Value {
+pub(super) fn transaction(items: Vec<Value>) -> Value {
     let operation = |mut item: Value| {
         (item["type"], item["consumerGroup"]) = (json!("ack"), json!(GROUP));
         item
@@ -13,7 +13,7 @@ fn transaction(items: Vec<Value>) -> Value {
     json!({ "operations": items.into_iter().map(operation).collect::<Vec<_>>() })
 }
 
-async fn ack_via(broker: &TestBroker, via: &str, acks: &[(&Message, &str)]) {
+pub(super) async fn ack_via(broker: &TestBroker, via: &str, acks: &[(&Message, &str)]) {
     let items = acks.iter().map(|(message, status)| message.item(status)).collect();
     match via {
         "http" => complete(broker, items).await,
@@ -64,9 +64,12 @@ async fn a_nack_charges_its_message_and_returns_the_rest_of_the_lease() {
         ack_via(&broker, via, &[(&messages[1], "failed"), (&messages[3], "completed")]).await;
         assert_eq!(broker.pop(&take(4).wait_ms(9000)).await.ids(), ["m0", "m2"], "{via}");
         expire(&broker).await;
-        let messages = broker.pop(&take(4)).await.messages;
-        assert_eq!(messages.iter().map(|message| message.delivery_attempt).collect::<Vec<_>>(), [3, 2, 3]);
-        ack_via(&broker, via, &[(&messages[0], "failed"), (&messages[1], "failed"), (&messages[2], "dlq")]).await;
+        // m1 is on its last attempt, so it comes alone.
+        let mut messages = broker.pop(&take(4)).await.messages;
+        messages.splice(1..1, broker.pop(&take(4)).await.messages);
+        assert_eq!(messages.iter().map(|message| message.delivery_attempt).collect::<Vec<_>>(), [2, 2, 2]);
+        ack_via(&broker, via, &[(&messages[0], "failed"), (&messages[2], "dlq")]).await;
+ack_via(&broker, via, &[(&messages[1], "failed")]).await;
         eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 2).await;
         let letters = broker.db.dead_letters().await;
         let mut letters: Vec<_> = letters.iter().map(|letter| (letter.log_offset, letter.retry_count)).collect();

@@ -89,3 +89,19 @@ async fn a_busy_partition_does_not_hide_the_backlog_after_a_pop_of_a_named_parti
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_with_many_leases_is_exact() {
+    for ordered in [true, false] {
+        let broker = with_partitions(json!({ "ordered": ordered, "maxConcurrency": 25 })).await;
+        let mut held = Vec::new();
+        for _ in 0..26 {
+            held.extend(broker.pop(&take(1)).await.messages);
+        }
+        assert_eq!(held.len(), 25);
+        for nth in [0, 10, 24] {
+            complete(&broker, vec![held[nth].item("completed")]).await;
+            assert_eq!(broker.pop(&take(9).partitions(9).wait_ms(9000)).await.messages.len(), 1);
+        }
+    }
+}

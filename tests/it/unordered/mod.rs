@@ -2,6 +2,7 @@
 
 mod acks;
 mod delivery;
+mod failures;
 mod features;
 mod history;
 mod limits;

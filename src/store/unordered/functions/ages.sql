@@ -39,3 +39,10 @@ BEGIN
     RETURN CASE WHEN queen.stored_at(partition, low + 1) > at + make_interval(secs => greatest(delay, 10)) THEN high ELSE low END;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.last_undelayed TO PUBLIC;
+
+-- Returns the time from which the message at an offset can be delivered, or NULL if the partition ends before it.
+CREATE OR REPLACE FUNCTION queen.waiting_since(partition bigint, log_offset bigint, last_offset bigint, delay int) RETURNS timestamptz
+LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN log_offset <= last_offset THEN queen.stored_at(partition, log_offset) + make_interval(secs => greatest(delay, 0)) END
+$$;
+GRANT EXECUTE ON FUNCTION queen.waiting_since TO PUBLIC;

@@ -28,7 +28,7 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.count_deliveries TO PUBLIC;
 
--- Moves a cursor's next_due back, after a delivery became due earlier.
+-- Moves a cursor's next_due and its marks (due.sql) back, after a delivery became due earlier.
 CREATE OR REPLACE FUNCTION queen.note_due(partition bigint, reader int, due timestamptz) RETURNS timestamptz LANGUAGE plpgsql AS $$
 DECLARE
     address tid;
@@ -36,7 +36,10 @@ BEGIN
     -- The lock is needed even if next_due is early enough, because a concurrent pop may be about to raise it.
     SELECT ctid INTO address FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
     ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
-    UPDATE queen.log_consumers SET next_due = due WHERE ctid = address AND next_due > due;
+    UPDATE queen.log_consumers SET next_due = least(next_due, due),
+        due_marks = CASE WHEN next_due = least(due_marks[1], due_marks[2], due_marks[3], due_marks[4])
+                         THEN ARRAY[least(due_marks[1], due), least(due_marks[2], due), least(due_marks[3], due), due_marks[4]] END
+    WHERE ctid = address AND (next_due > due OR next_due IS NOT NULL AND due < ANY (due_marks[1:3]));
     RETURN due;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.note_due TO PUBLIC;

@@ -97,7 +97,7 @@ CREATE OR REPLACE FUNCTION queen.save_visit(address tid, finished bigint, delive
 RETURNS timestamptz LANGUAGE plpgsql AS $$
 BEGIN
     UPDATE queen.log_consumers SET committed = finished, total_consumed = total_consumed + (finished - committed), next_due = due,
-        handed_out = nullif(delivered, finished), handed_at = served_at,
+        handed_out = nullif(delivered, finished), handed_at = served_at, due_marks = CASE WHEN due <= clock_timestamp() THEN due_marks END,
         worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
         attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL
     WHERE ctid = address;

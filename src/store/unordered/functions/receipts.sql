@@ -68,7 +68,8 @@ BEGIN
             outcome := 'too_long';
         ELSE
             UPDATE queen.deliveries SET lease_id = coalesce(lease_id, leases[entry]), started_at = at, due_at = due WHERE ctid = d.ctid;
-            IF due < d.due_at THEN
+            -- A new lease can change the row's class in queen.due_class.
+            IF due < d.due_at OR d.lease_id IS NULL THEN
                 PERFORM queen.note_due(d.partition_id, reader, due);
             END IF;
         END IF;

@@ -3,7 +3,7 @@
 
 -- Hides messages for a visibility timeout, for many receives at once. Like take_messages, with these differences:
 --   - `others` are further partitions of the queue, about which the broker may not have been notified yet.
---   - The oldest visible message goes first, and expired messages are skipped.
+--   - The partition that has waited longest goes first, no message is delivered alone, and expired messages are skipped.
 --   - With `in_order`, a partition yields nothing after its first hidden message.
 --   - If the queue `target` exists, messages that were received `receives_max` times are leased to `reaper`. Their kind is `redrive`.
 --   - With `needs_cursors`, nothing is leased if a cursor is missing, because that partition could be the first in order.
@@ -19,6 +19,9 @@ DECLARE
     without_cursor bigint[];
     options record;
     visit record;
+    scan record;
+    marks timestamptz[];
+    due_classes int[];
     holds_lock boolean := false;
     has_lease boolean;
     -- All messages of the partition up to these offsets are expired, are finished, have been delivered, and may be delivered.
@@ -94,10 +97,18 @@ BEGIN
         blocked_until := NULL;
         has_yielded := false;
         has_more_due := false;
+        due_classes := NULL;
+        IF due <= at AND NOT in_order THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+            IF due <= at THEN
+                scan := queen.begin_due_scan(visit.address, due, at, ARRAY[0, receives_max]);
+                marks := scan.marks;
+            END IF;
+        END IF;
         IF due <= at OR in_order AND finished < delivered THEN
             FOR kind, first, attempt, first_received, blocked_until IN
-                SELECT * FROM queen.receive_due(partition, reader, expired, due, at, in_order, target, receives_max, redrives_left,
-                                                reaper, leases, seconds, wanted, pop, last_pop)
+                SELECT * FROM queen.receive_due(partition, reader, expired, delivered, visit.last_offset, options.delay, marks, at, in_order,
+                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop)
             LOOP
                 has_more_due := kind = 'more_due';
                 EXIT WHEN has_more_due OR kind = 'blocked';
@@ -112,8 +123,11 @@ BEGIN
                 END IF;
             END LOOP;
         END IF;
-        IF due <= at THEN
+        IF due <= at AND in_order THEN
             due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+        ELSIF due <= at THEN
+            SELECT * INTO due, visit.address, due_classes
+            FROM queen.end_due_scan(partition, reader, visit, scan, NOT has_yielded AND delivered >= visit.last_offset, due);
         END IF;
 
         -- Then new messages.
@@ -153,7 +167,7 @@ BEGIN
             due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
         END IF;
         kind := 'visited';
-        last := CASE WHEN blocked_until IS NULL THEN visible - delivered + has_more_due::int ELSE 0 END;
+        last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
         wait := date_part('epoch', coalesce(blocked_until, due) - at);
         -- A due row that another transaction has locked must not cause a busy loop.
         IF wait <= 0 AND NOT has_yielded THEN
@@ -174,7 +188,7 @@ BEGIN
     SELECT coalesce(array_agg(id ORDER BY greatest(served_at, arrived_at), arrived_at, id), '{}'),
            coalesce(array_agg(id) FILTER (WHERE committed IS NULL), '{}')
     INTO partitions, without_cursor FROM (
-        SELECT u.id, c.committed, CASE WHEN in_order AND c.handed_at <= at THEN c.handed_at END AS served_at,
+        SELECT u.id, c.committed, CASE WHEN c.handed_at <= at THEN c.handed_at END AS served_at,
                least(at, coalesce((SELECT sent_at FROM queen.send_keys WHERE partition_id = u.id AND log_offset = oldest.log_offset),
                                   queen.stored_at(u.id, oldest.log_offset))) AS arrived_at
         FROM (SELECT unnest(candidates) UNION SELECT unnest(others)) u (id)
@@ -203,30 +217,46 @@ END $$;
 GRANT EXECUTE ON FUNCTION queen.finish_expired TO PUBLIC;
 
 -- Leases again the messages after the offset `expired` whose visibility timeout has ended, to the receives from number `pop` to
--- `last_pop` in turn. Returns a row of the kind `leased` or `redrive` for each. A final row may say why it stopped early:
+-- `last_pop` in turn. Returns a row of the kind `leased` or `redrive` for each. Without `in_order`, it starts at the `marks`
+-- of begin_due_scan, and leaves room for the new messages that a delivery waits behind. A final row may say why it stopped early:
 --   more_due   A message is visible, but the receives are full or no redrives are left.
 --   blocked    With `in_order`, a message is locked, or hidden until `blocked_until`.
-CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, due timestamptz, at timestamptz, in_order boolean,
-    target int, receives_max int, redrives_left int, reaper uuid, leases uuid[], seconds float8[], wanted int[], pop int, last_pop int)
+CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, delivered bigint, last_offset bigint, delay int,
+    marks timestamptz[], at timestamptz, in_order boolean, target int, receives_max int, redrives_left int, reaper uuid, leases uuid[],
+    seconds float8[], wanted int[], pop int, last_pop int)
 RETURNS TABLE (kind text, taken bigint, attempt int, first_received timestamptz, blocked_until timestamptz) LANGUAGE plpgsql AS $$
 DECLARE
     delivery record;
+    room bigint := 0;
+    -- Enough new messages to fill the receives have been waiting since this time.
+    full_since timestamptz := at;
 BEGIN
+    IF NOT in_order THEN
+        room := (SELECT sum(messages) FROM unnest(wanted[pop:last_pop]) messages);
+        full_since := least(at, queen.waiting_since(partition, delivered + room, last_offset, delay));
+    END IF;
     FOR delivery IN
         (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
-             coalesce(first_at, started_at) AS first_at
+             coalesce(first_at, started_at) AS first_at, NULL::timestamptz AS behind_since
          FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
          ORDER BY log_offset LIMIT 1000)
         UNION ALL
-        (SELECT ctid, xmin, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int, coalesce(first_at, started_at)
-         FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
-             AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
-        ORDER BY log_offset
+        (SELECT d.* FROM generate_series(1, 2) class, LATERAL (
+             SELECT ctid, xmin, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int, coalesce(first_at, started_at),
+                 CASE class WHEN 2 THEN due_at END
+             FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND log_offset + 0 > expired
+                 AND due_at BETWEEN marks[class] AND CASE class WHEN 1 THEN at ELSE full_since END
+                 AND queen.due_class(receives, expiries, is_final, lease_id, ARRAY[0, receives_max]) = class ORDER BY due_at LIMIT 1000) d
+         WHERE NOT in_order)
+        ORDER BY behind_since NULLS FIRST, log_offset
     LOOP
         IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0) THEN
             kind := 'more_due';
             RETURN NEXT;
             RETURN;
+        END IF;
+        IF delivery.behind_since IS NOT NULL THEN
+            EXIT WHEN delivery.behind_since > queen.waiting_since(partition, delivered + room, last_offset, delay);
         END IF;
         PERFORM FROM queen.deliveries WHERE ctid = delivery.address AND xmin = delivery.version AND delivery.due_at <= at
         FOR UPDATE SKIP LOCKED;
@@ -249,6 +279,7 @@ BEGIN
             UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
                 first_at = first_received, receives = attempt, is_final = false WHERE ctid = delivery.address;
             kind := 'leased';
+            room := room - 1;
             wanted[pop] := wanted[pop] - 1;
             pop := pop + (wanted[pop] = 0)::int;
         END IF;

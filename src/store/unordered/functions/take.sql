@@ -9,6 +9,7 @@
 --   leased, alone   Pop number `pop` has leased the offsets from `first` to `last`. After `alone`, it must take nothing else.
 --   exhausted       `reaper` has leased a message.
 --   visited         At least `last` more messages can be delivered now, and others perhaps after `wait` seconds.
+--   blocked         A message of the partition waits until the group's current last delivery has ended.
 --   no_cursor       The group has no cursor in the partition.
 --   stale           The group does not exist on this queue, or the queue is ordered.
 CREATE OR REPLACE FUNCTION queen.take_messages(queue int, reader int, partitions bigint[], reaper uuid, leases uuid[], seconds float8[],
@@ -19,6 +20,7 @@ DECLARE
     pops constant int := cardinality(leases);
     options record;
     visit record;
+    scan record;
     holds_lock boolean := false;
     demand bigint;
     -- All messages of the partition up to these offsets are finished, have been delivered, and may be delivered.
@@ -27,6 +29,8 @@ DECLARE
     visible bigint;
     due timestamptz;
     visible_at timestamptz;
+    due_classes int[];
+    blocked_until timestamptz;
     redelivered_to int[];
     owners int[];
     final_pops int[] := '{}';
@@ -79,9 +83,14 @@ BEGIN
         -- First the messages whose lease or retry delay has ended.
         redelivered_to := NULL;
         IF due <= visit.at THEN
+            due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
+            due_classes := NULL;
+        END IF;
+        IF due <= visit.at THEN
+            scan := queen.begin_due_scan(visit.address, due, visit.at, ARRAY[options.deliveries_max, NULL]);
             FOR kind, pop, first, attempt IN
-                SELECT * FROM queen.take_due(partition, reader, visit, due, visit.last_offset - delivered, demand, options.deliveries_max,
-                                             reaper, leases, seconds, wanted, shares, is_empty)
+                SELECT * FROM queen.take_due(partition, reader, visit, scan, delivered, demand, options.delay, reaper, leases, seconds,
+                                             wanted, shares, is_empty)
             LOOP
                 last := first;
                 RETURN NEXT;
@@ -90,7 +99,8 @@ BEGIN
                 is_empty[pop] := false;
                 redelivered_to := redelivered_to || pop;
             END LOOP;
-            due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
+            SELECT * INTO due, visit.address, due_classes
+            FROM queen.end_due_scan(partition, reader, visit, scan, redelivered_to IS NULL AND delivered >= visit.last_offset, due);
         END IF;
         finished := coalesce(queen.finished_to(partition, reader, visit.committed, CASE WHEN due IS NOT NULL THEN delivered END), delivered);
         IF finished = delivered THEN
@@ -144,11 +154,20 @@ BEGIN
         last := greatest(visible - delivered, 0);
         wait := date_part('epoch', least(due, visible_at) - visit.at);
         IF due <= visit.at THEN
-            -- A due row that an application has locked cannot be delivered, and must not cause a busy loop.
-            PERFORM FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND visit.at
-            ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
-            last := last + FOUND::int;
+            -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
             wait := 0.25;
+            blocked_until := CASE WHEN due_classes = '{3}' AND last = 0 THEN queen.last_delivery_ends(reader, reaper, visit.at) END;
+            IF blocked_until IS NOT NULL THEN
+                kind := 'blocked';
+                -- Brokers of release 0.4 ignore an unknown kind only if it names no pop.
+                pop := NULL;
+                RETURN NEXT;
+                kind := 'visited';
+                wait := date_part('epoch', least(blocked_until, visible_at,
+                    queen.find_next_due(partition, reader, visit.at, visit.at, visit.at - interval '5 seconds')) - visit.at);
+            ELSIF due_classes <> '{}' THEN
+                last := last + 1;
+            END IF;
         END IF;
         RETURN NEXT;
     END LOOP;
@@ -171,21 +190,27 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.adopt_ordered_batch TO PUBLIC;
 
--- Leases again the messages that became due between `due` and the time of the visit, and returns a row for each, with the kinds of
--- take_messages. `undelivered` is the number of new messages behind them, and `demand` is the sum of `wanted`.
-CREATE OR REPLACE FUNCTION queen.take_due(partition bigint, reader int, visit record, due timestamptz, undelivered bigint, demand bigint,
-    deliveries_max int, reaper uuid, leases uuid[], seconds float8[], wanted int[], shares int[], is_empty boolean[])
+-- Leases due messages again, and returns a row for each, with the kinds of take_messages. `scan` is the result of begin_due_scan, new
+-- messages follow the offset `delivered`, and `demand` is the sum of `wanted`.
+CREATE OR REPLACE FUNCTION queen.take_due(partition bigint, reader int, visit record, scan record, delivered bigint, demand bigint,
+    delay int, reaper uuid, leases uuid[], seconds float8[], wanted int[], shares int[], is_empty boolean[])
 RETURNS TABLE (kind text, pop int, taken bigint, attempt int) LANGUAGE plpgsql AS $$
 DECLARE
     at constant timestamptz := visit.at;
-    -- Messages that keep coming back must not starve new ones, which therefore go first in half of the calls.
-    prefers_new constant boolean := undelivered > 0 AND random() < 0.5;
+    limits constant int[] := scan.limits;
+    marks constant timestamptz[] := scan.marks;
+    deliveries_max constant int := limits[1];
+    retries_max constant int := (SELECT retry_limit FROM queen.queues WHERE id = visit.queue_id);
+    -- Since when the first new message has been waiting.
+    new_since constant timestamptz := least(at, queen.waiting_since(partition, delivered + 1, visit.last_offset, delay));
+    -- For each class, the latest due time that may be delivered.
+    bounds timestamptz[] := ARRAY[at, new_since];
     received int[] := array_fill(0, ARRAY[cardinality(leases)]);
-    postponed int := 0;
     delivery record;
-    is_suspect boolean;
-    is_last_chance boolean;
 BEGIN
+    IF deliveries_max > 0 AND queen.last_delivery_ends(reader, reaper, at) IS NULL THEN
+        bounds[3] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
+    END IF;
     -- Retention may have deleted many more messages than the loop below reads.
     IF visit.committed + 1 < visit.log_start THEN
         DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
@@ -193,12 +218,22 @@ BEGIN
                 AND log_offset < visit.log_start AND coalesce(due_at, at) <= at LIMIT 10000 FOR UPDATE SKIP LOCKED));
     END IF;
     FOR delivery IN
-        SELECT *, count(*) OVER () + undelivered AS backlog FROM (
-            SELECT ctid AS address, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
-                is_final AND NOT queen.is_auto_ack_lease(lease_id) AS is_final,
-                least(expiries + (lease_id IS NOT NULL AND NOT queen.is_auto_ack_lease(lease_id))::int, 1000) AS expiries
-            FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND at
-            ORDER BY due_at LIMIT least(demand, 10000) + 16 FOR UPDATE SKIP LOCKED) due_rows
+        SELECT d.*, class, count(*) OVER () + visit.last_offset - delivered AS backlog,
+            queen.goes_alone(d.receives, d.failures, d.expiries, retries_max, deliveries_max) AS is_alone
+        FROM generate_series(1, cardinality(bounds)) class,
+        -- A large pop must not lock a whole batch of messages of which it can take only one.
+        LATERAL (
+            SELECT due_at AS first_due,
+                CASE WHEN queen.goes_alone(receives, failures, queen.expiries_of(expiries, lease_id), retries_max, deliveries_max)
+                     THEN cardinality(leases) ELSE least(demand, 10000) END + 16 AS rows_max
+            FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN marks[class] AND bounds[class]
+                AND queen.due_class(receives, expiries, is_final, lease_id, limits) = class ORDER BY due_at LIMIT 1) head,
+        LATERAL (
+            SELECT ctid AS address, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives, failures,
+                is_final AND NOT queen.is_auto_ack_lease(lease_id) AS is_final, queen.expiries_of(expiries, lease_id) AS expiries
+            FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN first_due AND bounds[class]
+                AND queen.due_class(receives, expiries, is_final, lease_id, limits) = class
+            ORDER BY due_at LIMIT rows_max FOR UPDATE SKIP LOCKED) d
         ORDER BY due_at, log_offset
     LOOP
         taken := delivery.log_offset;
@@ -211,49 +246,29 @@ BEGIN
             RETURN NEXT;
             CONTINUE;
         END IF;
-        CONTINUE WHEN prefers_new AND delivery.receives > 4;
-        -- The last two deliveries are made alone, so that a crash of the consumer counts against no other message.
-        is_suspect := deliveries_max > 0 AND delivery.expiries >= greatest(deliveries_max - 2, 1);
-        is_last_chance := is_suspect AND delivery.expiries >= deliveries_max - 1;
+        CONTINUE WHEN bounds[delivery.class] IS NULL;
         pop := NULL;
         FOR n IN 1..cardinality(leases) LOOP
-            IF wanted[n] > 0 AND received[n] * shares[n] < delivery.backlog AND (is_empty[n] OR NOT is_suspect) THEN
+            IF wanted[n] > 0 AND received[n] * shares[n] < delivery.backlog AND (is_empty[n] OR NOT delivery.is_alone) THEN
                 pop := n;
                 EXIT;
             END IF;
         END LOOP;
         CONTINUE WHEN pop IS NULL;
-        IF is_last_chance THEN
-            IF NOT queen.admit_last_chance(reader, reaper, at) THEN
-                postponed := postponed + 1;
-                UPDATE queen.deliveries SET lease_id = NULL, is_final = false, expiries = delivery.expiries, started_at = at,
-                    receives = delivery.receives, due_at = at + postponed * interval '100 milliseconds' WHERE ctid = delivery.address;
-                CONTINUE;
-            END IF;
+        IF delivery.class = 3 THEN
+            bounds[3] := NULL;
         END IF;
         attempt := least(delivery.receives + 1, 2e9);
         UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
-            receives = attempt, expiries = delivery.expiries, is_final = is_last_chance WHERE ctid = delivery.address;
-        wanted[pop] := CASE WHEN is_suspect THEN 0 ELSE wanted[pop] - 1 END;
+            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = 3) WHERE ctid = delivery.address;
+        wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;
         received[pop] := received[pop] + 1;
         is_empty[pop] := false;
-        kind := CASE WHEN is_suspect THEN 'alone' ELSE 'leased' END;
+        kind := CASE WHEN delivery.is_alone THEN 'alone' ELSE 'leased' END;
         RETURN NEXT;
     END LOOP;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.take_due TO PUBLIC;
-
--- Whether the group may start the last delivery of a message. One process may run many pops, so a group has only one such delivery
--- at a time. The check is a statement after the lock, so that it sees the delivery of the lock's previous holder.
-CREATE OR REPLACE FUNCTION queen.admit_last_chance(reader int, reaper uuid, at timestamptz) RETURNS boolean LANGUAGE plpgsql AS $$
-BEGIN
-    IF NOT pg_try_advisory_xact_lock(1380404565, reader) THEN
-        RETURN false;
-    END IF;
-    RETURN NOT EXISTS (SELECT FROM queen.deliveries WHERE group_id = reader AND is_final AND expiries > 0
-                       AND lease_id <> reaper AND coalesce(due_at, at) > at);
-END $$;
-GRANT EXECUTE ON FUNCTION queen.admit_last_chance TO PUBLIC;
 
 -- Finds the first segment that delayedProcessing still holds back, among the `demand` messages after the offset `delivered`. Returns
 -- the offset before it and the end of its delay, or no row. A commit time in the future comes from a wrong clock, and holds nothing

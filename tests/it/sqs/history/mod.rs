@@ -175,6 +175,7 @@ impl Run<'_> {
 
     async fn change_batch(&mut self, which: usize, handles: &[(String, u64)], visibility: Option<i64>) {
         let (mut entries, mut expected) = (Vec::new(), Vec::new());
+        self.queue(which).tick();
         for (nth, handle) in handles.iter().enumerate() {
             let entry = json!({ "Id": nth.to_string(), "ReceiptHandle": handle.0 });
             entries.push(merged(entry, &json!({ "VisibilityTimeout": visibility })));
@@ -292,6 +293,7 @@ impl Run<'_> {
                 self.pairs = replicated;
             }
             Fault::ClockJump => {
+                self.for_all_queues(|queue| queue.allows_any_order = true);
                 deployment.jump_clock(self.rng.random()).await;
                 self.steps(10).await;
                 deployment.correct_clock().await;

@@ -20,12 +20,23 @@ pub struct Message {
     receives: u32,
     receives_before_redrive: u32,
     is_hidden: bool,
+    /// The logical time of the request that last set its visibility.
+    changed_at: u64,
     last_handle: String,
 }
 
 impl Message {
     pub fn new(body: &str, id: Option<&str>) -> Message {
         Message { body: body.to_owned(), id: id.map(str::to_owned), ..Message::default() }
+    }
+
+    /// Its position in a standard queue. After three receives, it waits behind the messages that were there before.
+    fn position(&self) -> (Option<u64>, u64) {
+        match self.receives {
+            0 => (Some(self.arrival), self.arrival),
+            1 | 2 => (None, self.arrival),
+            _ => (Some(self.changed_at), self.arrival),
+        }
     }
 
     fn group(&self) -> &str {
@@ -40,6 +51,8 @@ pub struct Queue {
     pub handles: Vec<(String, u64)>,
     /// The order among FIFO groups is unspecified after a redrive or a crossing.
     pub allows_any_group_order: bool,
+    /// A standard queue orders by time, so a clock jump leaves its order unspecified. So does a move task.
+    pub allows_any_order: bool,
     messages: Vec<Message>,
     last_served: HashMap<String, u64>,
     time: u64,
@@ -64,7 +77,7 @@ impl Queue {
         [self.messages.len() - hidden, hidden, 0]
     }
 
-    /// The messages that a receive can return, in its order.
+    /// The messages that a receive can return. Those of a FIFO queue are in its order.
     pub fn available(&self) -> Vec<Message> {
         let mut visible: Vec<Message> = self.messages.iter().filter(|message| !message.is_hidden).cloned().collect();
         if self.is_fifo() {
@@ -88,12 +101,21 @@ impl Queue {
                 actual.iter().position(|body| body.starts_with(message.group())).unwrap_or(maximum)
             });
         }
+        if !self.is_fifo() && self.allows_any_order {
+            expected.sort_by_key(|message| actual.iter().position(|body| *body == message.body).unwrap_or(maximum));
+        } else if !self.is_fifo() {
+            expected.sort_by_key(Message::position);
+            expected.truncate(maximum);
+            // A response lists its redeliveries first.
+            expected.sort_by_key(|message| message.receives == 0);
+        }
         expected.truncate(maximum);
         assert_eq!(actual, expected.iter().map(|message| message.body.as_str()).collect::<Vec<_>>(), "{}", self.name);
         self.time += 1;
         for (expected, actual) in expected.iter().zip(received) {
             let message = self.messages.iter_mut().find(|message| message.arrival == expected.arrival).unwrap();
             message.receives += 1;
+            message.changed_at = self.time;
             message.is_hidden = visibility == HOUR;
             message.last_handle = text(&actual["ReceiptHandle"]).to_owned();
             let (count, id) = (message.receives + message.receives_before_redrive, text(&actual["MessageId"]));
@@ -103,6 +125,11 @@ impl Queue {
             self.last_served.insert(message.group().to_owned(), self.time);
         }
     }
+
+    /// Starts a request, whose changes share one logical time.
+    pub fn tick(&mut self) {
+self.time += 1;
+}
 
     /// Changes a message's visibility, or deletes the message if `visibility` is `None`. Returns whether the request
     /// must succeed.
@@ -115,7 +142,10 @@ impl Queue {
             return false;
         }
         match visibility {
-            Some(seconds) => self.messages[index].is_hidden = seconds == HOUR,
+            Some(seconds) => {
+self.messages[index].is_hidden = seconds == HOUR;
+self.messages[index].changed_at = self.time;
+}
             None => drop(self.messages.remove(index)),
         }
         true
@@ -133,6 +163,7 @@ impl Queue {
     /// Applies a move task, and returns the number of moved messages.
     pub fn move_back(&mut self, target: &mut Queue) -> usize {
         let available = self.available();
+        target.allows_any_order |= available.iter().any(|message| message.receives >= 3);
         for message in &available {
             self.transfer(target, Message { arrival: message.arrival, ..Message::new(&message.body, None) });
         }
@@ -141,6 +172,7 @@ impl Queue {
 
     fn transfer(&mut self, target: &mut Queue, message: Message) {
         (self.allows_any_group_order, target.allows_any_group_order) = (true, true);
+        target.allows_any_order |= self.allows_any_order;
         self.messages.retain(|other| other.arrival != message.arrival);
         target.add(message);
     }
@@ -152,6 +184,6 @@ impl Queue {
     /// A copy of a queue has no messages in flight.
     pub fn release_all(&mut self) {
         self.handles.clear();
-        self.messages.iter_mut().for_each(|message| message.is_hidden = false);
+        self.messages.iter_mut().for_each(|message| (message.is_hidden, message.changed_at) = (false, 0));
     }
 }

@@ -109,7 +109,7 @@ impl<'a> Run<'a> {
             Crossing::LateCommit(status) => {
                 self.push(0, 2).await;
                 self.take_all(0).await;
-                self.ack(&Ack { nth_last: 0, picks: vec![(0, *status)], delay_hours: None, via: Via::LateCommit })
+                self.ack(&Ack { nth_last: 0, picks: vec![(0, *status)], delay_hours: None, keeps_lease: false, via: Via::LateCommit })
                     .await;
             }
             Crossing::LateSqlAck(ack) => {
@@ -154,7 +154,7 @@ impl<'a> Run<'a> {
     fn receive(&mut self, group: usize, popped: Popped) {
         let ready = self.model.ready(group);
         assert!(!popped.is_empty(), "stall: group {group} received nothing, although {ready:?} are ready");
-        popped.messages.iter().for_each(|message| self.model.deliver(group, message));
+        popped.messages.iter().for_each(|message| self.model.deliver(group, message, popped.messages.len()));
         self.pops.push((group, popped));
     }
 
@@ -196,6 +196,7 @@ impl<'a> Run<'a> {
         let delay_ms = ack.delay_hours.map(|hours| seconds(hours) * 1000);
         let mut items: Vec<Value> = acks.iter().map(|(message, status)| message.item(status.word())).collect();
         items.iter_mut().for_each(|item| item["delayMs"] = json!(delay_ms));
+        items.iter_mut().for_each(|item| item["keepLease"] = json!(ack.keeps_lease));
         let client = self.client(0);
         match ack.via {
             Via::Http => {
@@ -204,7 +205,7 @@ impl<'a> Run<'a> {
             }
             Via::Transaction => self.transact(group, items, is_live).await,
             Via::Sql => {
-                let outcome = self.ack_from_sql(&acks, delay_ms).await;
+                let outcome = self.ack_from_sql(&acks, delay_ms, ack.keeps_lease).await;
                 assert_eq!(outcome.is_ok(), is_live, "queen.ack: {outcome:?}");
             }
             Via::LateCommit => {
@@ -214,7 +215,7 @@ impl<'a> Run<'a> {
             }
         }
         if is_live {
-            self.model.ack(group, &acks, ack.delay_hours);
+            self.model.ack(group, &acks, ack.delay_hours, ack.keeps_lease);
         }
     }
 
@@ -232,10 +233,11 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn ack_from_sql(&self, acks: &[(Message, Status)], delay_ms: Option<i64>) -> sqlx::Result<()> {
+    async fn ack_from_sql(&self, acks: &[(Message, Status)], delay_ms: Option<i64>, keeps_lease: bool) -> sqlx::Result<()> {
         let mut tx = self.deployment.db().pool.begin().await?;
         for (message, status) in acks {
-            let ack = sqlx::query("SELECT queen.ack($1, $2, $3, delay_ms => $4)").bind(&message.lease_id);
+            let sql = if keeps_lease { "SELECT queen.ack($1, $2, $3, delay_ms => $4, keep_lease => true)" } else { "SELECT queen.ack($1, $2, $3, delay_ms => $4)" };
+let ack = sqlx::query(sql).bind(&message.lease_id);
             ack.bind(&message.transaction_id).bind(status.word()).bind(delay_ms).execute(&mut *tx).await?;
         }
         tx.commit().await
@@ -301,7 +303,7 @@ impl<'a> Run<'a> {
         for group in 0..GROUPS.len() {
             while !self.model.ready(group).is_empty() {
                 self.pop(group, 50, 1).await;
-                self.ack(&Ack { nth_last: 0, picks: Vec::new(), delay_hours: None, via: Via::Http }).await;
+                self.ack(&Ack { nth_last: 0, picks: Vec::new(), delay_hours: None, keeps_lease: false, via: Via::Http }).await;
             }
             self.take_all(group).await;
         }

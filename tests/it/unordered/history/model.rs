@@ -22,6 +22,9 @@ struct Job {
     lease: Option<String>,
     attempts: i64,
     failures: i64,
+    expiries: i64,
+    /// An expiry is counted by the next delivery, so a copy of the queue loses it.
+    has_expired: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -55,10 +58,13 @@ impl Model {
     }
 
     /// Checks a delivered message, and leases it for an hour.
-    pub fn deliver(&mut self, group: usize, message: &Message) {
+    pub fn deliver(&mut self, group: usize, message: &Message, batch: usize) {
         let id = &message.transaction_id;
         assert!(self.ready(group).contains(id), "group {group} received {id}, which is {:?}", self.jobs[group].get(id));
         let job = self.jobs[group].get_mut(id).unwrap();
+        job.expiries += i64::from(std::mem::take(&mut job.has_expired));
+        let goes_alone = job.failures + job.expiries >= 2 || job.attempts > 0 && job.failures >= self.retry_limit;
+        assert!(batch == 1 || !goes_alone, "{id} came in a batch of {batch}: {job:?}");
         (job.due, job.lease, job.attempts) = (self.now + 1, Some(message.lease_id.clone()), job.attempts + 1);
         assert_eq!(message.delivery_attempt, job.attempts, "deliveryAttempt of {id}");
     }
@@ -69,7 +75,7 @@ impl Model {
     }
 
     /// Applies one request, whose messages are all under the same live lease.
-    pub fn ack(&mut self, group: usize, acks: &[(Message, Status)], delay_hours: Option<i64>) {
+    pub fn ack(&mut self, group: usize, acks: &[(Message, Status)], delay_hours: Option<i64>, keeps_lease: bool) {
         for (message, status) in acks {
             let job = self.jobs[group].get_mut(&message.transaction_id).unwrap();
             job.lease = None;
@@ -87,9 +93,15 @@ impl Model {
             }
         }
         self.letters.sort();
-        if let Some((message, _)) = acks.iter().find(|(_, status)| *status != Status::Completed) {
-            self.release(|job| job.lease.as_ref() == Some(&message.lease_id));
+        for (message, _) in acks.iter().filter(|(_, status)| *status != Status::Completed && !keeps_lease) {
+            let partition = self.stored[&message.transaction_id].0;
+            for (id, job) in &mut self.jobs[group] {
+                if job.lease.as_ref() == Some(&message.lease_id) && self.stored[id].0 == partition {
+                    (job.lease, job.due, job.attempts) = (None, 0, job.attempts - 1);
+                }
+            }
         }
+        self.forget_erased();
     }
 
     /// Extends a lease to two hours, and returns whether it was live.
@@ -104,15 +116,21 @@ impl Model {
     pub fn pass_hour(&mut self) {
         self.now += 1;
         let now = self.now;
+        self.all_jobs().for_each(|job| job.has_expired |= job.lease.is_some() && job.due <= now);
         self.release(|job| job.due <= now);
     }
 
     pub fn drop_leases(&mut self) {
+        self.all_jobs().for_each(|job| job.has_expired = false);
         self.release(|job| job.lease.is_some());
     }
 
+    fn all_jobs(&mut self) -> impl Iterator<Item = &mut Job> {
+self.jobs.iter_mut().flat_map(|jobs| jobs.values_mut())
+}
+
     fn release(&mut self, is_released: impl Fn(&Job) -> bool) {
-        for job in self.jobs.iter_mut().flat_map(|jobs| jobs.values_mut()) {
+        for job in self.all_jobs() {
             if is_released(job) {
                 (job.lease, job.due) = (None, 0);
             }

@@ -46,6 +46,7 @@ pub struct Ack {
     /// Each pick chooses among the unfinished messages that earlier picks have left. No pick means that all are completed.
     pub picks: Vec<(usize, Status)>,
     pub delay_hours: Option<i64>,
+    pub keeps_lease: bool,
     pub via: Via,
 }
 
@@ -80,10 +81,11 @@ fn status() -> impl Strategy<Value = Status> {
 fn ack() -> impl Strategy<Value = Ack> {
     let picks = prop::collection::vec((0usize..8, status()), 0..4);
     let via = prop_oneof![2 => Just(Via::Http), 1 => Just(Via::Transaction), 1 => Just(Via::Sql)];
-    (0usize..4, picks, prop::option::weighted(0.3, 0i64..3), via).prop_map(|(nth_last, picks, delay_hours, via)| Ack {
+    (0usize..4, picks, prop::option::weighted(0.3, 0i64..3), prop::bool::weighted(0.3), via).prop_map(|(nth_last, picks, delay_hours, keeps_lease, via)| Ack {
         nth_last,
         picks,
         delay_hours,
+        keeps_lease,
         via,
     })
 }

@@ -1,0 +1,74 @@
+//! Bystanders within a pop's own group: jobs that are running, and due jobs that cannot be delivered yet.
+
+use serde_json::{Value, json};
+
+use super::cost::{Cost, Total};
+use super::{Bench, SETTINGS};
+use crate::harness::{Pop, Server, numbered};
+
+fn take(queue: &str, batch: i64) -> Pop {
+    Pop::queue(queue).group("g").all().batch(batch)
+}
+
+impl Bench {
+    async fn create_jobs(&self, queue: &str, mut options: Value) {
+        options["ordered"] = false.into();
+        self.broker.configure(queue, options).await;
+        self.broker.push_ids(queue, "p", numbered("m", 0..400)).await;
+    }
+
+    async fn cost_of_pop(&self, queue: &str) -> Total {
+        let mut costs = Vec::new();
+        for _ in 0..4 {
+            Cost::reset(&self.db).await;
+            assert_eq!(self.broker.pop(&take(queue, 1)).await.messages[0].delivery_attempt, 1, "{queue}");
+            costs.push(Cost::read(&self.db).await.total());
+        }
+        costs.into_iter().min_by_key(|total| total.buffers).unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pop_costs_no_more_beside_other_jobs_of_its_group() {
+    let server = tokio::task::spawn_blocking(|| Server::configured(SETTINGS)).await.unwrap();
+    let bench = Bench::start(&server).await;
+
+    bench.create_jobs("running", json!({ "maxConcurrency": 1000 })).await;
+    let alone = bench.cost_of_pop("running").await;
+    for _ in 0..100 {
+        bench.broker.pop(&take("running", 3)).await;
+    }
+    let beside = bench.cost_of_pop("running").await;
+    assert!(!beside.exceeds(alone), "running: {alone:?}, then {beside:?}");
+
+    for (queue, state) in [
+        ("locked", "due_at = now()"),
+        ("behind", "due_at = now(), receives = 3"),
+        ("last", "expiries = 1, is_final = log_offset = 0, due_at = CASE log_offset WHEN 0 THEN due_at ELSE now() END"),
+    ] {
+        bench.create_jobs(queue, json!({ "maxDeliveries": if queue == "last" { 2 } else { 0 } })).await;
+        bench.broker.pop(&take(queue, 50)).await;
+        let alone = bench.cost_of_pop(queue).await;
+        let of_group = "group_id = (SELECT max(id) FROM queen.consumer_groups)";
+        let pin = format!(
+            "UPDATE queen.deliveries SET {state} WHERE {of_group} AND log_offset < 50; \
+             UPDATE queen.log_consumers SET next_due = now() WHERE {of_group}"
+        );
+        sqlx::raw_sql(sqlx::AssertSqlSafe(pin)).execute(&bench.db.pool).await.unwrap();
+
+        // The open transaction also keeps the rows of finished jobs from being cleaned up.
+        let mut open = bench.db.pool.begin().await.unwrap();
+        sqlx::query("SELECT pg_current_xact_id()").execute(&mut *open).await.unwrap();
+        let ack = sqlx::query("DELETE FROM queen.deliveries WHERE $1 AND due_at <= now()");
+        ack.bind(queue == "locked").execute(&mut *open).await.unwrap();
+        let finished = format!(
+            "INSERT INTO queen.deliveries (partition_id, group_id, log_offset) \
+             SELECT partition_id, group_id, n FROM queen.log_consumers, generate_series(1000, 30000) n WHERE {of_group}; \
+             DELETE FROM queen.deliveries WHERE log_offset >= 1000"
+        );
+        sqlx::raw_sql(sqlx::AssertSqlSafe(finished)).execute(&bench.db.pool).await.unwrap();
+        let beside = bench.cost_of_pop(queue).await;
+        assert!(beside.buffers < alone.buffers + 100, "{queue}: {alone:?}, then {beside:?}");
+        open.rollback().await.unwrap();
+    }
+}
