@@ -50,6 +50,14 @@ struct Request {
     reply: Reply<Option<Share>>,
 }
 
+impl Request {
+    /// The most slots of `maxConcurrency` that the pop can use.
+    fn slots(&self) -> i64 {
+        let Budget { messages, partitions } = self.wanted;
+        if self.queue.options.ordered { partitions.min(messages) } else { messages }
+    }
+}
+
 /// What one pop may lease. Its round waits until the share is spent or dropped.
 #[derive(Debug)]
 pub(super) struct Share {
@@ -127,7 +135,8 @@ impl Allowances {
             let _ = request.reply.send(Ok(None));
         }
         let Some(queue) = requests.last().map(|request| request.queue.clone()) else { return requests };
-        let mut left = match self.store.spend_allowance(group, &queue.options, &[], 0).await.map_err(Arc::new) {
+        let slots = requests.iter().map(Request::slots).fold(0, i64::saturating_add);
+        let mut left = match self.store.spend_allowance(group, &queue.options, &[], 0, slots).await.map_err(Arc::new) {
             Ok(allowance) => allowance,
             Err(error) => {
                 requests.into_iter().for_each(|request| drop(request.reply.send(Err(error.clone()))));
@@ -164,7 +173,7 @@ impl Allowances {
         }
         let leases: Vec<_> = spendings.iter().flat_map(|spending| &spending.leases).copied().collect();
         let messages = spendings.iter().map(|spending| spending.messages).sum();
-        let left = self.store.spend_allowance(group, &queue.options, &leases, messages).await.map_err(Arc::new);
+        let left = self.store.spend_allowance(group, &queue.options, &leases, messages, 0).await.map_err(Arc::new);
         spendings.into_iter().for_each(|spending| drop(spending.reply.send(left.clone())));
     }
 }

@@ -99,5 +99,10 @@ fn ack_of(Delivered { span, end, .. }: &Delivered) -> Hit {
         committed: if is_ordered { claimed.committed } else { Offset(claimed.first.0 - 1) },
         batch_end: end.unwrap_or(claimed.last),
     };
-    Hit { advance, conflated: None, ends_lease: true, is_awaited: is_ordered || claimed.is_suspect && claimed.attempt > 1 || span.queue.options.max_concurrency > 0 }
+    Hit {
+        advance,
+        conflated: None,
+        ends_lease: true,
+        is_awaited: is_ordered || claimed.is_suspect && claimed.attempt > 1 || span.queue.options.max_concurrency > 0,
+    }
 }

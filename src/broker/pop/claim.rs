@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use super::claim_fusion::ClaimFusion;
 use super::deadline::Deadline;
 use super::grants::Grants;
+use super::refunds::Spent;
 use super::span::ClaimedSpan;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues::Queue;
@@ -77,6 +78,8 @@ pub struct Claims {
     pub(super) deadline: Deadline,
     /// Whether the pop has taken nothing from its last queue, because a suspect is next there.
     pub(super) is_before_suspect: bool,
+    /// The tokens of `maxMessagesPerSecond` that the pop has spent.
+    pub(super) spent: Vec<Spent>,
 }
 
 impl Claims {

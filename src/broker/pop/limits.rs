@@ -4,6 +4,7 @@
 use super::Leaser;
 use super::allowances::RATE_WAIT_MIN;
 use super::claim::{Budget, Claimer, Claims, PAUSED_POLL_INTERVAL};
+use super::refunds::Spent;
 use super::source::Source;
 use crate::broker::error::BrokerResult;
 
@@ -37,9 +38,7 @@ impl Leaser {
         let earlier = claims.spans.len();
         self.claim_from(source, claimer, &mut share.budget, claims).await?;
         let spans = claims.spans.get(earlier..).unwrap_or_default();
-        if spans.is_empty() {
-            return Ok(());
-        }
+        let Some(partition) = spans.first().map(|span| span.claimed.partition) else { return Ok(()) };
         spans.iter().for_each(|span| budget.spend(span));
         // An `autoAck` pop of an ordered queue needs a free slot, but does not occupy it.
         let occupying = if request.auto_ack && queue.options.ordered { &[] } else { spans };
@@ -47,8 +46,12 @@ impl Leaser {
         let messages = spans.iter().map(|span| span.claimed.last.0 - span.deliver_from().0 + 1).sum();
         if share.spend(leases, messages).await?.is_exceeded() {
             // Dropping the claims releases their leases.
-            (*claims, budget.messages) = (Claims::default(), 0);
+            let spent = std::mem::take(&mut claims.spent);
+            (*claims, budget.messages) = (Claims { spent, ..Claims::default() }, 0);
             return wait(RATE_WAIT_MIN);
+        }
+        if queue.options.max_messages_per_second > 0 {
+            claims.spent.push(Spent { group: group.id, partition, messages });
         }
         // The gate woke only this pop, and the allowance may have room for another.
         group.pass_on();

@@ -28,6 +28,7 @@ pub mod lease_lists;
 mod limits;
 pub mod meter;
 pub mod partition_lookups;
+mod refunds;
 pub mod request;
 mod response;
 mod serve;

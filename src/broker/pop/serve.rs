@@ -23,6 +23,12 @@ impl Deliverer {
         mut claims: Claims,
         shared_lease_id: Option<LeaseId>,
     ) -> BrokerResult<Served> {
+        if !claims.spent.is_empty() {
+            let spent = std::mem::take(&mut claims.spent);
+            let served = Box::pin(self.serve(request, claims, shared_lease_id)).await;
+            Box::pin(self.refund(spent, served.as_ref().ok())).await;
+            return served;
+        }
         if claims.spans.is_empty() {
             return Ok(Served::Nothing);
         }

@@ -69,7 +69,7 @@ async fn a_nack_charges_its_message_and_returns_the_rest_of_the_lease() {
         messages.splice(1..1, broker.pop(&take(4)).await.messages);
         assert_eq!(messages.iter().map(|message| message.delivery_attempt).collect::<Vec<_>>(), [2, 2, 2]);
         ack_via(&broker, via, &[(&messages[0], "failed"), (&messages[2], "dlq")]).await;
-ack_via(&broker, via, &[(&messages[1], "failed")]).await;
+        ack_via(&broker, via, &[(&messages[1], "failed")]).await;
         eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 2).await;
         let letters = broker.db.dead_letters().await;
         let mut letters: Vec<_> = letters.iter().map(|letter| (letter.log_offset, letter.retry_count)).collect();

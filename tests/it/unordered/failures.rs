@@ -42,7 +42,9 @@ async fn keep_lease_fails_only_the_named_job() {
         assert_eq!(broker.post_json("/api/v1/transaction", &body).await.json()["success"], true);
     }
     let nack = |id: &'static str| {
-        sqlx::query_scalar::<_, bool>("SELECT queen.ack($1, $2, 'dlq', keep_lease => true)").bind(&popped.lease_id).bind(id)
+        sqlx::query_scalar::<_, bool>("SELECT queen.ack($1, $2, 'dlq', keep_lease => true)")
+            .bind(&popped.lease_id)
+            .bind(id)
     };
     assert!(!nack("m4").fetch_one(&broker.db.pool).await.unwrap());
     eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;

@@ -128,8 +128,8 @@ impl Queue {
 
     /// Starts a request, whose changes share one logical time.
     pub fn tick(&mut self) {
-self.time += 1;
-}
+        self.time += 1;
+    }
 
     /// Changes a message's visibility, or deletes the message if `visibility` is `None`. Returns whether the request
     /// must succeed.
@@ -143,9 +143,9 @@ self.time += 1;
         }
         match visibility {
             Some(seconds) => {
-self.messages[index].is_hidden = seconds == HOUR;
-self.messages[index].changed_at = self.time;
-}
+                self.messages[index].is_hidden = seconds == HOUR;
+                self.messages[index].changed_at = self.time;
+            }
             None => drop(self.messages.remove(index)),
         }
         true

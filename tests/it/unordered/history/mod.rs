@@ -109,8 +109,14 @@ impl<'a> Run<'a> {
             Crossing::LateCommit(status) => {
                 self.push(0, 2).await;
                 self.take_all(0).await;
-                self.ack(&Ack { nth_last: 0, picks: vec![(0, *status)], delay_hours: None, keeps_lease: false, via: Via::LateCommit })
-                    .await;
+                self.ack(&Ack {
+                    nth_last: 0,
+                    picks: vec![(0, *status)],
+                    delay_hours: None,
+                    keeps_lease: false,
+                    via: Via::LateCommit,
+                })
+                .await;
             }
             Crossing::LateSqlAck(ack) => {
                 self.push(0, 2).await;
@@ -233,11 +239,20 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn ack_from_sql(&self, acks: &[(Message, Status)], delay_ms: Option<i64>, keeps_lease: bool) -> sqlx::Result<()> {
+    async fn ack_from_sql(
+        &self,
+        acks: &[(Message, Status)],
+        delay_ms: Option<i64>,
+        keeps_lease: bool,
+    ) -> sqlx::Result<()> {
         let mut tx = self.deployment.db().pool.begin().await?;
         for (message, status) in acks {
-            let sql = if keeps_lease { "SELECT queen.ack($1, $2, $3, delay_ms => $4, keep_lease => true)" } else { "SELECT queen.ack($1, $2, $3, delay_ms => $4)" };
-let ack = sqlx::query(sql).bind(&message.lease_id);
+            let sql = if keeps_lease {
+                "SELECT queen.ack($1, $2, $3, delay_ms => $4, keep_lease => true)"
+            } else {
+                "SELECT queen.ack($1, $2, $3, delay_ms => $4)"
+            };
+            let ack = sqlx::query(sql).bind(&message.lease_id);
             ack.bind(&message.transaction_id).bind(status.word()).bind(delay_ms).execute(&mut *tx).await?;
         }
         tx.commit().await
@@ -303,7 +318,14 @@ let ack = sqlx::query(sql).bind(&message.lease_id);
         for group in 0..GROUPS.len() {
             while !self.model.ready(group).is_empty() {
                 self.pop(group, 50, 1).await;
-                self.ack(&Ack { nth_last: 0, picks: Vec::new(), delay_hours: None, keeps_lease: false, via: Via::Http }).await;
+                self.ack(&Ack {
+                    nth_last: 0,
+                    picks: Vec::new(),
+                    delay_hours: None,
+                    keeps_lease: false,
+                    via: Via::Http,
+                })
+                .await;
             }
             self.take_all(group).await;
         }

@@ -126,8 +126,8 @@ impl Model {
     }
 
     fn all_jobs(&mut self) -> impl Iterator<Item = &mut Job> {
-self.jobs.iter_mut().flat_map(|jobs| jobs.values_mut())
-}
+        self.jobs.iter_mut().flat_map(|jobs| jobs.values_mut())
+    }
 
     fn release(&mut self, is_released: impl Fn(&Job) -> bool) {
         for job in self.all_jobs() {

@@ -81,13 +81,9 @@ fn status() -> impl Strategy<Value = Status> {
 fn ack() -> impl Strategy<Value = Ack> {
     let picks = prop::collection::vec((0usize..8, status()), 0..4);
     let via = prop_oneof![2 => Just(Via::Http), 1 => Just(Via::Transaction), 1 => Just(Via::Sql)];
-    (0usize..4, picks, prop::option::weighted(0.3, 0i64..3), prop::bool::weighted(0.3), via).prop_map(|(nth_last, picks, delay_hours, keeps_lease, via)| Ack {
-        nth_last,
-        picks,
-        delay_hours,
-        keeps_lease,
-        via,
-    })
+    (0usize..4, picks, prop::option::weighted(0.3, 0i64..3), prop::bool::weighted(0.3), via).prop_map(
+        |(nth_last, picks, delay_hours, keeps_lease, via)| Ack { nth_last, picks, delay_hours, keeps_lease, via },
+    )
 }
 
 /// A step that may make messages ready.
