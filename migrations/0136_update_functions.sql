@@ -52,6 +52,40 @@ CREATE INDEX former_partitions_by_name ON queen.former_partitions (tenant, queue
 -- The highest offset of a lease that a nack has ended early. A smaller redelivery overwrites attempt_end.
 ALTER TABLE queen.log_consumers ADD COLUMN released_end bigint;
 
+-- src/store/problems explains the columns.
+CREATE TABLE queen.problems (
+    id          uuid PRIMARY KEY,
+    source      text COLLATE "C" NOT NULL,
+    kind        text COLLATE "C" NOT NULL,
+    is_critical boolean NOT NULL,
+    tenant      uuid,
+    queue       text COLLATE "C",
+    group_name  text COLLATE "C",
+    since       timestamptz NOT NULL,
+    expires_at  timestamptz,
+    title       text NOT NULL,
+    found       text NOT NULL,
+    remedy      text NOT NULL,
+    command     text NOT NULL,
+    amount      bigint NOT NULL,
+    unit        text NOT NULL
+) WITH (vacuum_truncate = off, fillfactor = 70);
+CREATE INDEX problems_by_queue ON queen.problems (tenant, queue);
+
+-- It has no key, so that receives and retention only insert, and never wait for each other here.
+CREATE TABLE queen.unread_expiries (
+    queue_id   int NOT NULL,
+    messages   bigint NOT NULL,
+    seconds    bigint NOT NULL,
+    first_at   timestamptz NOT NULL DEFAULT now(),
+    last_at    timestamptz NOT NULL DEFAULT now(),
+    is_counted boolean NOT NULL DEFAULT false
+) WITH (vacuum_truncate = off);
+ALTER TABLE queen.unread_expiries REPLICA IDENTITY FULL;
+
+CREATE INDEX queues_paused ON queen.queues (paused_at) WHERE paused_at IS NOT NULL;
+ALTER TABLE queen.stats ADD COLUMN check_at timestamptz;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/catalog/functions/new_rows.sql

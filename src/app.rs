@@ -107,7 +107,9 @@ impl App {
             Spool::open(&dir, &config.spool, config.security.key_bytes()).map_err(StartError::Spool)?
         };
         let memory = Memory::new(config.limits.request_bytes_max());
+        let boot_obstacle = Arc::new(parking_lot::Mutex::new("it is still connecting or migrating".to_owned()));
         let boot = Boot {
+            obstacle: boot_obstacle.clone(),
             pools: pools.clone(),
             config: config.clone(),
             spool: spool.clone(),
@@ -154,7 +156,7 @@ impl App {
                 busy: Duration::from_millis(config.http.client_timeout_ms),
                 idle: Duration::from_millis(config.http.idle_timeout_ms),
             },
-            unknown_statuses: Default::default(),
+            boot_obstacle,
             is_open,
             is_encrypted,
             guard,

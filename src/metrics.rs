@@ -225,6 +225,7 @@ metrics! {
     GROUP_LAG_SECONDS = Gauge "regent_group_lag_seconds" ["queue" WATCHED, "group" WATCHED], "Age of the oldest message that the consumer group has not finished, or 0 if there is none.";
     QUEUE_PARKED = Gauge "regent_queue_parked_pops" ["queue" WATCHED], "Long polls on this broker that are waiting for messages from the queue.";
     QUEUE_SNAPSHOT_AGE = Gauge "regent_queue_snapshot_age_seconds" ["queue" WATCHED], "Time since the queue's message counts were computed.";
+    PROBLEMS = Gauge "regent_problems" ["kind" PROBLEM_KINDS, "severity" SEVERITIES], "Current problems of all tenants. Every broker reports the same list.";
     DLQ_DEPTH = Gauge "queen_dlq_depth" ["scope" CLUSTER], "Dead letters in all queues, as of the latest statistics.";
     DLQ_DEPTH_BY_QUEUE = Gauge "queen_dlq_depth_by_queue" ["queue" WATCHED], "Dead letters in the queue.";
     QUEUE_PUSH_MESSAGES_PER_MINUTE = Gauge "queen_queue_push_messages_per_minute" ["queue" WATCHED], "Messages stored in the latest recorded minute, by all brokers.";
@@ -241,6 +242,7 @@ metrics! {
     // Metrics of retention.
     RETENTION_SEGMENTS = Counter "regent_retention_segments_total" ["rule" RETENTION_RULES], "Segments deleted, by retention rule.";
     RETENTION_MESSAGES = Counter "regent_retention_messages_total" ["rule" RETENTION_RULES], "Messages deleted, by retention rule.";
+    EXPIRED_UNREAD = Counter "regent_expired_unread_total", "Messages that expired before they were consumed. One broker counts each.";
     RETENTION_HASH_ROWS = Counter "regent_retention_hash_rows_total", "Rows deleted from the index of transaction id hashes.";
     RETENTION_PARTITIONS = Counter "regent_retention_partitions_removed_total", "Empty, unused partitions removed.";
     RETENTION_STEP_SECONDS = Histogram(SECONDS) "regent_retention_step_seconds", "Duration of one retention transaction, including waits for a connection and for locks.";

@@ -36,6 +36,8 @@ pub(super) struct Boot {
     pub(super) supervisor: Supervisor,
     /// Empty until the database has been opened and the broker has started.
     pub(super) broker: Arc<OnceLock<Broker>>,
+    /// Why the last attempt failed, for `regent doctor`.
+    pub(super) obstacle: Arc<Mutex<String>>,
 }
 
 /// Holds the error that startup ran into, if the database turned out to be permanently unusable.
@@ -97,7 +99,7 @@ impl Boot {
     }
 
     async fn attempt(&self, failure: &Failure, tried: &watch::Sender<bool>) -> AttemptOutcome {
-        match self.open().await {
+        match self.open().await.inspect_err(|error| *self.obstacle.lock() = error.to_string()) {
             Ok(broker) => {
                 let _ = self.broker.set(broker);
                 tracing::info!("the database is ready and the broker has booted");

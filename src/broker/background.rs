@@ -68,7 +68,7 @@ impl Broker {
             ack.consumers().report(&store, &ready, id).await
         });
         supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
-        self.console().vacuum().work(supervisor);
+        self.problems.work(supervisor);
         supervisor.repeat("erasures", super::erasure::RESUME_INTERVAL, &self.eraser, |eraser| async move {
             eraser.resume().await
         });

@@ -20,6 +20,7 @@ pub mod limits;
 pub mod messages;
 pub mod notify;
 pub mod pop;
+pub mod problems;
 pub mod push;
 pub mod ready;
 pub mod retention;
@@ -124,6 +125,7 @@ pub struct Broker {
     history: MessageHistory,
     letter_jobs: LetterJobs,
     console: Console,
+    problems: Arc<problems::Problems>,
     retention: Retention,
     maintenance: Maintenance,
     drain: Drain,
@@ -365,6 +367,10 @@ impl Broker {
 
     pub fn timers(&self) -> &TimerList {
         &self.timers
+    }
+
+    pub fn problems(&self) -> &Arc<problems::Problems> {
+        &self.problems
     }
 
     /// Provides the queries behind the web console's pages.

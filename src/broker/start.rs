@@ -55,6 +55,7 @@ use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::partition_lookups::PartitionLookups;
 use crate::broker::pop::skipping::Skipping;
 use crate::broker::pop::{Deliverer, Leaser, PopPath};
+use crate::broker::problems::Problems;
 use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
 use crate::broker::push::drain::Drain;
@@ -311,7 +312,9 @@ impl Broker {
         };
         let history = MessageHistory::new(store.clone(), &config.server_id);
         let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
-        let console = Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone());
+        let problems = Problems::new(&store, inspection.statistics(), &maintenance, &limits, &spool, &peers);
+        let console =
+            Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone(), problems.clone());
         let transfers = Transfers {
             store: store.clone(),
             encryption: encryption.clone(),
@@ -440,6 +443,7 @@ impl Broker {
             history,
             letter_jobs,
             console,
+            problems,
             retention,
             maintenance,
             drain,

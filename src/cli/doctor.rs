@@ -31,7 +31,11 @@ pub async fn run(broker: &Broker, out: &mut Out) -> CliResult {
                 Some("bad") => "BAD ",
                 _ => "WARN",
             };
-            out.line(format!("{mark} {:<18} {}", text("what"), text("found")))?;
+            let since = finding["problem"]["since"]
+                .as_str()
+                .map(|at| format!(" (since {})", escape_controls(at)))
+                .unwrap_or_default();
+            out.line(format!("{mark} {:<18} {}{since}", text("what"), text("found")))?;
             if !text("advice").is_empty() {
                 out.line(format!("     {:<18} {}", "", text("advice")))?;
             }

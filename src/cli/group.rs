@@ -132,8 +132,14 @@ fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
         let (queue, consumers) = (text_of(&entry["queueName"]), &entry["consumers"]);
         let (waiting, holding) = (count(&consumers["waiting"]), count(&consumers["holdingLeases"]));
         out.line(format!("Consumers of {queue}: {waiting} waiting, {holding} holding leases."))?;
-        for advice in items(&consumers["advice"]) {
-            out.line(format!("  {}", text_of(&advice)))?;
+        for problem in items(&consumers["problems"]) {
+            let [severity, since, found, remedy, command] =
+                ["severity", "since", "found", "remedy", "command"].map(|key| text_of(&problem[key]));
+            out.line(format!("  {} since {since}: {found}", severity.to_uppercase()))?;
+            out.line(format!("    {remedy} {command}").trim_end())?;
+        }
+        if consumers["problems"].is_null() {
+            items(&consumers["advice"]).iter().try_for_each(|advice| out.line(format!("  {}", text_of(advice))))?;
         }
         out.line("")?;
     }

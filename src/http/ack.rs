@@ -62,7 +62,7 @@ async fn respond(
     AckRequest { group, ids, items, unknown, .. }: AckRequest<'_>,
     read: Held,
 ) -> Response {
-    state.unknown_statuses.record(caller.tenant, &group, &unknown);
+    state.record_unknown_statuses(caller.tenant, &group, &unknown);
     let (held, results) = match (state.broker(), state.memory.try_take(Purpose::Ack, read.bytes())) {
         _ if items.is_empty() => (read, Vec::new()),
         (Ok(broker), Some(held)) => {

@@ -76,7 +76,7 @@ pub async fn transact(
             return failure(status, refusal.unwrap_or("bad_request"), &text);
         }
     };
-    state.unknown_statuses.record(caller.tenant, request.first_group(), &request.unknown);
+    state.record_unknown_statuses(caller.tenant, request.first_group(), &request.unknown);
     if let Some(broker) = state.broker.get() {
         let demand = request.state_ops.demand();
         match broker.admission().admit_state(caller.tenant, demand).await {

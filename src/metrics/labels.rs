@@ -130,6 +130,35 @@ pub const RETENTION_RULES: &[&str] = &["completed_retention", "retention", "max_
 pub const PASS_RESULTS: &[&str] = &["done", "failed"];
 /// Whether CPU time was spent in user mode or in the kernel.
 pub const CPU_MODES: &[&str] = &["user", "system"];
+/// The variants of `broker::problems::Kind`, in their order.
+pub const PROBLEM_KINDS: &[&str] = &[
+    "group_lagging",
+    "group_paused",
+    "stuck_messages",
+    "slots_held",
+    "idle_consumers",
+    "late_acks",
+    "retention_held",
+    "test_consumer",
+    "unknown_status",
+    "no_consumers",
+    "queue_paused",
+    "queue_full",
+    "queue_growing",
+    "dead_letters",
+    "expired_unread",
+    "tenant_full",
+    "move_stuck",
+    "maintenance",
+    "spooled",
+    "quarantined",
+    "disk_filling",
+    "vacuum_blocked",
+    "database_errors",
+    "database_slow",
+    "database_unavailable",
+];
+pub const SEVERITIES: &[&str] = &["warning", "critical"];
 /// The names of SQL statements, which error messages and logs use too (`store::error::Timed`).
 pub const STATEMENTS: &[&str] = &[
     "ack",
@@ -232,6 +261,7 @@ pub const STATEMENTS: &[&str] = &[
     "paging queues",
     "partition liveness",
     "ping",
+    "problems",
     "purging hashes",
     "purging keys",
     "purging leases",

@@ -5,7 +5,7 @@
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
 //! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
-//! `streams`, `removals`, `space`, `statistics`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
+//! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
 //! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`. The `functions` folders hold the source of the
 //! database's functions, which `make migration` copies into a migration (`CONTRIBUTING.md`).
 //!
@@ -107,6 +107,7 @@ pub mod notify;
 pub mod old_versions;
 mod pool_sizes;
 pub mod pop;
+pub mod problems;
 pub mod removals;
 pub mod retention;
 mod row_addresses;
@@ -245,6 +246,19 @@ impl Store {
         let response = sqlx::query("SELECT 1").execute(&self.pool).timed("ping");
         let response = tokio::time::timeout(self.pool.limits().checkout, response).await;
         response.unwrap_or_else(|_| Err(StoreError::no_response("ping"))).map(drop)
+    }
+
+    /// Explains a failure to reach PostgreSQL. The error of a statement often says only that no connection was available.
+    pub fn cause_of(&self, error: &StoreError) -> String {
+        self.pool.recent_failure().unwrap_or_else(|| error.to_string())
+    }
+
+    /// Returns why the database accepts no writes, or `None` if it does.
+    pub async fn unavailable_because(&self) -> Option<String> {
+        match self.check().await {
+            Ok(database) => database.read_only_reason().map(str::to_owned),
+            Err(error) => (!error.is_outdated()).then(|| self.cause_of(&error)),
+        }
     }
 
     /// The numbers of open and of idle connections in both pools.

@@ -13,12 +13,12 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
-         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics inspect erasure admin notify transfer clock pool_sizes",
+         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics problems inspect erasure admin notify transfer clock pool_sizes",
     ),
     (
         "src/broker",
         "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged pop kv timers streams
-         transaction retention clock transfer admin inspect console acks admission cycles erasure expiry gauges sqs start background",
+         transaction retention clock transfer admin inspect problems console acks admission cycles erasure expiry gauges sqs start background",
     ),
     (
         "src/http",

@@ -1,10 +1,7 @@
 //! The checks behind `regent doctor`: they find unsafe or slow configurations and advise how to fix them.
 
 mod clock;
-mod consumers;
-mod moves;
-mod storage;
-pub mod vacuum;
+mod problems;
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +11,11 @@ use super::Console;
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::DiskSpace;
 use crate::broker::notify::peers::Peers;
+use crate::broker::problems::{Problem, database_unavailable};
 use crate::process;
 use crate::store::check::{DatabaseCheck, POOL_SIZES_MIN, UNPOOLED_CONNECTIONS, VERSION_MIN};
 use crate::store::inspect::doctor::ServerSettings;
+pub use problems::{Diagnosis, diagnosis};
 
 const MIB: i64 = 1 << 20;
 /// The largest acceptable difference between the clocks of the broker and the database.
@@ -58,10 +57,13 @@ struct Environment {
 }
 
 impl Console {
-    /// Checks the database, the other brokers and this process.
-    pub async fn examine(&self, peers: &Peers, disk: Option<DiskSpace>) -> BrokerResult<Vec<Finding>> {
+    /// Checks the database, the other brokers and this process, and adds the list of problems.
+    pub async fn examine(&self, peers: &Peers, disk: Option<DiskSpace>) -> BrokerResult<Vec<Diagnosis>> {
         // The first ping may have to open a connection, so only the second is timed.
-        self.store.ping().await?;
+        if let Err(error) = self.store.ping().await {
+            let since = self.problems.outage().and_then(|outage| outage.since);
+            return Ok(vec![diagnosis(Problem { since, ..database_unavailable(&self.store.cause_of(&error)) })]);
+        }
         let asked = Instant::now();
         self.store.ping().await?;
         let round_trip = asked.elapsed();
@@ -87,30 +89,19 @@ impl Console {
             peers_silent: silent.into_iter().map(|peer| peer.name).collect(),
         };
         let mut findings = run_checks(&self.store.check().await?, &server, &environment);
-        if let Some(space) = disk {
+        if disk.is_some() {
             // The embedded database's WAL is sized to its disk.
             findings.retain(|finding| finding.what != "max_wal_size" || finding.verdict == Severity::Good);
-            findings.push(storage::disk(space));
         }
-        // This writes, and the report must also work on a read-only database.
-        if let Err(error) = self.inspection.statistics().freshen().await {
-            tracing::debug!(%error, "checking the queues with older statistics");
-        }
-        findings.extend(storage::growth(&self.store.growing_queues(None).await?));
         findings.push(clock::finding(&self.store.future_times().await?));
-        findings.extend(vacuum::findings(&self.vacuum.query_blockers().await?));
-        findings.extend(self.store.all_tenant_states().await?.iter().filter_map(moves::finding));
-        findings.extend(consumers::findings(&self.store, &self.group_list).await?);
-        Ok(findings)
+        self.problems.check_now().await;
+        let listed = problems::findings(&self.problems, disk).await?;
+        Ok(findings.into_iter().map(|finding| (finding, None)).chain(listed).collect())
     }
 
     /// Whether the database responds and accepts writes.
     pub async fn can_write(&self) -> bool {
         self.store.check().await.is_ok_and(|database| database.read_only_reason().is_none())
-    }
-
-    pub fn vacuum(&self) -> &vacuum::VacuumWatch {
-        &self.vacuum
     }
 }
 

@@ -25,16 +25,6 @@ impl Groups {
         self.by_queue.get(first..end).unwrap_or_default()
     }
 
-    /// Returns all groups, sorted by queue name.
-    pub fn all(&self) -> &[GroupTotals] {
-        &self.by_queue
-    }
-
-    /// Returns the groups that lag by at least `seconds`, worst first.
-    pub fn lagging_by(&self, seconds: i64) -> impl Iterator<Item = &GroupTotals> {
-        self.named("").take_while(move |group| group.lag_seconds >= seconds)
-    }
-
     /// Returns the groups whose name or queue name contains `text`, ignoring case, worst lag first.
     pub fn named(&self, text: &str) -> impl Iterator<Item = &GroupTotals> + use<'_> {
         let text = text.to_lowercase();

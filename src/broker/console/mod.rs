@@ -20,12 +20,12 @@ use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelect
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::result_cache::ResultCache;
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::inspect::advice::GrowingQueue;
 use crate::broker::inspect::analytics::{BrokerPoint, DatabaseReport, Window};
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::inspect::messages::MessageFilter;
 use crate::broker::inspect::search::Search;
 use crate::broker::inspect::{Inspection, Overview, QueueFilter, QueueSummary};
+use crate::broker::problems::Problems;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
@@ -62,12 +62,11 @@ pub struct Console {
     group_list: GroupList,
     dead_letters: DeadLetters,
     caches: Caches,
-    vacuum: doctor::vacuum::VacuumWatch,
+    problems: Arc<Problems>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Caches {
-    growing: ResultCache<TenantId, Arc<[GrowingQueue]>>,
     overview: ResultCache<TenantId, Overview>,
     groups: ResultCache<TenantId, Arc<Groups>>,
     queues: ResultCache<QueuePage, Arc<[RankedQueue]>>,
@@ -89,9 +88,14 @@ struct Caches {
 }
 
 impl Console {
-    pub fn new(store: Store, inspection: Inspection, group_list: GroupList, dead_letters: DeadLetters) -> Console {
-        let vacuum = doctor::vacuum::VacuumWatch::new(store.clone());
-        Console { store, inspection, group_list, dead_letters, caches: Caches::default(), vacuum }
+    pub fn new(
+        store: Store,
+        inspection: Inspection,
+        group_list: GroupList,
+        dead_letters: DeadLetters,
+        problems: Arc<Problems>,
+    ) -> Console {
+        Console { store, inspection, group_list, dead_letters, caches: Caches::default(), problems }
     }
 
     /// Returns the totals over all queues of a tenant.
@@ -115,13 +119,6 @@ impl Console {
         let (store, first) = (self.store.clone(), from.to_owned());
         let find = async move { Ok(store.query_summaries(tenant, &first, QUEUES_MAX as i64 + 1).await?.into()) };
         self.caches.stream_queries.get_or_refresh(&(tenant, from.to_owned()), QUERY_WAIT, find).await
-    }
-
-    /// Returns the queues that grow without retention, fastest first.
-    pub async fn growing(&self, tenant: TenantId) -> BrokerResult<Option<Arc<[GrowingQueue]>>> {
-        let store = self.store.clone();
-        let find = async move { Ok(store.growing_queues(Some(tenant)).await?.into()) };
-        self.caches.growing.get_or_refresh(&tenant, QUERY_WAIT, find).await
     }
 
     /// Returns the backlog and lag of every consumer group.
@@ -286,7 +283,7 @@ impl Console {
     /// Clears the cached results, so that an operator who has just made a change sees its effect.
     pub fn forget(&self) {
         self.caches.overview.invalidate();
-        self.caches.growing.invalidate();
+        self.problems.invalidate();
         self.caches.groups.invalidate();
         self.caches.queues.invalidate();
         self.caches.busiest.invalidate();

@@ -4,7 +4,6 @@
 //! one row per queue. The details of a single queue or message come from live data. At most two queries scan the
 //! partitions of a queue concurrently. They list a bounded number of partitions, but their totals are exact.
 
-pub mod advice;
 pub mod analytics;
 pub mod fetch;
 pub mod groups;
@@ -126,9 +125,11 @@ pub struct Depth {
     pub pending: i64,
     /// The pending messages that are under a live lease.
     pub processing: i64,
+    /// The pending messages that wait for neither an ack nor, on an unordered queue, a retry.
+    pub ready: i64,
     /// The number of partitions with pending messages.
     pub partitions_pending: i64,
-    /// The number of partitions with pending messages that are not leased.
+    /// The number of partitions with ready messages.
     pub partitions_ready: i64,
     /// Whether the group receives only the newest message of each partition.
     pub conflation: bool,
@@ -142,7 +143,8 @@ impl Depth {
         self.pending += partition.pending;
         self.processing += partition.processing;
         self.partitions_pending += i64::from(partition.pending > 0);
-        self.partitions_ready += i64::from(partition.pending > partition.processing);
+        self.partitions_ready += i64::from(partition.ready > 0);
+        self.ready += partition.ready;
         if *listed == Listed::All && self.partitions.len() == PARTITIONS_LISTED_MAX {
             *listed = Listed::Pending;
             self.partitions.retain(|partition| partition.pending > 0);
@@ -401,7 +403,8 @@ mod tests {
             let (mut depth, mut mode) = (Depth::default(), Listed::All);
             for n in 0..count {
                 let pending = i64::from(n % 10 == 0);
-                depth.add(PartitionDepth { name: format!("{n:06}"), pending, processing: 0 }, &mut mode);
+                depth
+                    .add(PartitionDepth { name: format!("{n:06}"), pending, processing: 0, ready: pending }, &mut mode);
             }
             assert_eq!(depth.partitions.len(), listed, "{count}");
             assert_eq!(depth.partitions_pending, count.div_ceil(10) as i64);

@@ -157,6 +157,14 @@ impl Limits {
         })
     }
 
+    /// The tenants whose pushes this broker refuses because of their limit on stored bytes.
+    pub fn full_tenants(&self) -> Vec<TenantId> {
+        let Some(books) = &self.tenants else { return Vec::new() };
+        let mut tenants: Vec<TenantId> = books.accounts.iter().map(|account| *account.key()).collect();
+        tenants.retain(|tenant| self.of(*tenant).is_some_and(|limited| limited.is_full()));
+        tenants
+    }
+
     /// Returns the default limits and the per-tenant overrides, freshly read from the database.
     pub async fn all(&self) -> BrokerResult<(Allowance, Arc<HashMap<TenantId, Allowance>>)> {
         self.read().await?;

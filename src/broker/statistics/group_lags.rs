@@ -1,6 +1,6 @@
 //! Computes the lag of each consumer group, for the queues that have their own Prometheus time series.
 //!
-//! If a queue has a single group or no backlog, its saved statistics already give the lag. For any other queue, the
+//! If a queue has no backlog, or is ordered and has a single group, its saved statistics already give the lag. For any other queue, the
 //! broker scans the partitions. Each metrics refresh reads a limited number of pages, and rotates among the queues. A
 //! queue's lag values are updated when its scan completes.
 
@@ -68,7 +68,7 @@ impl GroupLags {
         let differ = |queue| of(queue).count() > 1 || of(queue).any(|group| !group.is_registered);
         let to_scan: HashMap<QueueId, _> = snapshots
             .iter()
-            .filter(|snapshot| snapshot.pending > 0 && differ(QueueId(snapshot.queue_id)))
+            .filter(|snapshot| snapshot.pending > 0 && (snapshot.is_unordered || differ(QueueId(snapshot.queue_id))))
             .map(|snapshot| (QueueId(snapshot.queue_id), snapshot.computed_at))
             .collect();
         self.finished.retain(|queue, _| to_scan.contains_key(queue));

@@ -186,10 +186,15 @@ impl Statistics {
     /// Recomputes the statistics of recently changed queues, reading only a limited number of partitions. A request
     /// calls this before it reads statistics.
     pub async fn freshen(&self) -> BrokerResult<()> {
+        self.freshen_after(FRESHEN_EVERY).await
+    }
+
+    /// Like [`Statistics::freshen`], but skipped only if the last recomputation was within `interval`.
+    pub async fn freshen_after(&self, interval: Duration) -> BrokerResult<()> {
         // Wait for an update in progress, so that the caller sees its results. On a timeout, serve the old statistics.
         let Ok(mut work) = with_lock_timeout(self.work.lock()).await else { return Ok(()) };
         let is_behind = self.activity.is_stale() || !work.changed.is_empty() || !work.groups.is_empty();
-        if !is_behind || work.freshened.is_some_and(|at| at.elapsed() < FRESHEN_EVERY) {
+        if !is_behind || work.freshened.is_some_and(|at| at.elapsed() < interval) {
             return Ok(());
         }
         self.collect_changed(&mut work).await?;

@@ -185,7 +185,7 @@ impl WatchedQueues {
     /// Names the watched and the fastest growing queues. The fastest of the rest stands for them as [`OTHERS`].
     async fn growth(&self, store: &Store, watched: &[String]) -> BrokerResult<Vec<(String, i64)>> {
         let (mut named, mut others) = (Vec::new(), None);
-        for queue in store.growing_queues(None).await? {
+        for queue in store.growing_queues().await? {
             if queue.tenant == TenantId::DEFAULT && (named.len() < self.busiest_max || watched.contains(&queue.name)) {
                 named.push((queue.name, queue.bytes_per_day));
             } else {

@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 
 use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
+use crate::broker::problems::unknown_statuses::Tally;
 use crate::http::json;
-use crate::http::state::unknown_statuses::Tally;
 use crate::ids::{QUEUE_MODE_GROUP, TransactionHash};
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::page::{Page, not_found};
-use super::problems::{group_name, state_of};
+use super::problems::{self, group_name, state_of};
 use super::queue::partition_table;
 use super::switches;
 use super::text::{State as Health, count, counted, curl, duration, escaped, known, link, moment, search_box, time};
@@ -181,6 +181,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let is_paused = queue.paused_groups.iter().any(|paused| paused == group);
     let subject = Subject { queue: name.to_owned(), group: Some(group.to_owned()) };
     let trend = Trend::read(state, visitor, Some(subject), &selection.range).await?;
+    let notes = problems::notes(state, visitor, name, Some(group)).await?;
     let body = html! {
         (notice)
         dl.facts #facts data-live {
@@ -193,11 +194,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             @if queue.options.max_messages_per_second > 0 { div { dt { "Rate limit" } dd { (count(queue.options.max_messages_per_second.into())) "/s" } } }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
         }
-        div #advice data-live {
-            @for advice in totals.iter().flat_map(|group| group.advice()) {
-                p.note { span.state.warn { (advice.found) } " " (advice.remedy) }
-            }
-        }
+        (notes)
         (trend.charts())
         form.split #selection data-state method="get" action="group" {
             input type="hidden" name="queue" value=(name);

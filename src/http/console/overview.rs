@@ -34,7 +34,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let found = problems::find(&state, &visitor).await?;
     let problem_count = found.count();
-    let Findings { problems: needs, is_complete: is_whole, omitted, .. } = found;
+    let Findings { problems: needs, is_complete: is_whole, omitted } = found;
     let queues = console.busiest(tenant, BUSIEST).await?.unwrap_or_default();
     let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let history = History::read(&state, &visitor, &names).await?;
@@ -42,14 +42,13 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
     let title = match problem_count.number {
         0 if !is_whole => "Checking for problems…".to_owned(),
         0 => "No problems detected".to_owned(),
-        1 if problem_count.is_lower_bound => "At least 1 problem needs attention".to_owned(),
         1 => "1 problem needs attention".to_owned(),
-        number if problem_count.is_lower_bound => format!("At least {number} problems need attention"),
         number => format!("{number} problems need attention"),
     };
     let totals = console.overview(tenant).await?;
+    let list = problems::list(&state, &visitor, &needs).await?;
     let body = html! {
-        (problems::list(&needs))
+        (list)
         (others(groups.as_deref().filter(|_| is_whole), totals, omitted))
         div #first-steps data-live { @if totals.is_some_and(|totals| totals.queues == 0) { (first_steps(&visitor)) } }
         @if visitor.rights.sees_cell {
@@ -74,11 +73,9 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
 
 /// Renders the summary below the overview's problem list: how many problems did not fit, and the total backlog.
 fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> Markup {
-    let behind = groups.map_or(0, |groups| groups.all().iter().filter(|group| problems::is_behind(group)).count());
     html! {
         p.more #others data-live {
             @if omitted > 0 { "The list leaves out " (counted(omitted as i64, "more problem")) ". " }
-            @if behind > problems::NAMED_MAX { a href="groups" { (counted(behind as i64, "consumer group")) " are lagging" } ". " }
             @if let Some(totals) = totals.filter(|totals| totals.queues > 0) {
                 "Pending in all queues: " a href="queues" { (counted(totals.pending, "message")) } ", including "
                 (count(totals.processing)) " being processed. "

@@ -99,7 +99,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageRes
         (entry(Tab::Overview, "./", "Overview", html! {
             span #nav-problems data-live="always" {
                 @if let Some(state) = problems.worst {
-                    span class={ "state bare " (state.into_str()) } { (problems.number) @if problems.is_lower_bound { "+" } }
+                    span class={ "state bare " (state.into_str()) } { (problems.number) }
                 }
             }
         }))

@@ -9,7 +9,7 @@ use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::graph::lag_bar;
 use super::history::History;
 use super::page::{Page, not_found};
-use super::problems::{group_name, row_id, state_of};
+use super::problems::{self, group_name, row_id, state_of};
 use super::text::{
     State as Health, bytes, count, counted, duration, known, link, moment, rate, search_box, seconds_since, unknown,
 };
@@ -20,7 +20,6 @@ use crate::broker::catalog::queues::Queue;
 use crate::broker::console::GroupPosition;
 use crate::broker::console::trends::Subject;
 use crate::broker::inspect::QueueSummary;
-use crate::broker::inspect::advice::GrowingQueue;
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::admin::queues::history_for;
 use crate::http::request::body::CommandBody;
@@ -82,11 +81,11 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
     if !names.contains(&group) && !group.is_empty() {
         names.push(group);
     }
-    let growing = broker.console().growing(caller.tenant).await?.unwrap_or_default();
+    let notes = problems::notes(state, visitor, name, None).await?;
     let body = html! {
         (notice)
         (facts(name, figures.as_ref(), &history))
-        (storage_notes(growing.iter().find(|growing| growing.name == name), &groups))
+        (notes)
         (trend.charts())
         section.table {
             div.bar { h2 { "Consumer groups" } }
@@ -146,22 +145,6 @@ fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Marku
             div { dt { "Stored messages" } dd { (figure(|queue| queue.total, count)) } }
             // The queue's size is updated less often than its counts, so 0 may mean "not computed yet". Show a dash.
             div { dt { "Size" } dd { (known(figures.map(|queue| queue.retained_bytes).filter(|size| *size > 0), bytes)) } }
-        }
-    }
-}
-
-/// Explains why the queue keeps growing.
-fn storage_notes(growing: Option<&GrowingQueue>, groups: &[&GroupTotals]) -> Markup {
-    html! {
-        div #storage data-live {
-            @if let Some(queue) = growing {
-                p.note { span.state.warn { (queue.advice().found) } " " (queue.advice().remedy) " " code { (queue.command()) } }
-            }
-            @for group in groups {
-                @if let Some(advice) = group.held_retention() {
-                    p.note { span.state.warn { (group_name(&group.group)) ": " (advice.found) } " " (advice.remedy) }
-                }
-            }
         }
     }
 }

@@ -1,10 +1,15 @@
 //! Routes that list consumer groups with their positions and lag.
 
+use std::collections::HashMap;
+use std::time::Duration;
+
 use axum::extract::Path;
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
+use super::problems::ListedProblem;
 use crate::broker::inspect::groups::{CursorLag, GroupTotals};
+use crate::broker::problems::{Problem, ProblemFilter};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
@@ -42,7 +47,7 @@ models! {
         partitions_with_lag: i64,
         /// Number of messages that the group has not completed.
         total_lag: i64,
-        /// Age of the oldest of these messages, in seconds.
+        /// Age of the oldest of these messages, in seconds. On an unordered queue, only the wait of deliverable messages counts.
         max_time_lag: i64,
         /// `Lagging` means more than five minutes behind. `Dead` means that the group has consumed nothing.
         state: &'a str = words(&["Stable", "Lagging", "Dead"]),
@@ -59,11 +64,11 @@ models! {
         limited: bool,
         /// Present with `consumers=true`.
         #[serde(skip_serializing_if = "Option::is_none")]
-        consumers: Option<GroupConsumers>,
+        consumers: Option<GroupConsumers<'a>>,
     }
 
     /// The consumers of a group on one queue, over all brokers.
-    struct GroupConsumers {
+    struct GroupConsumers<'a> {
         /// Number of long polls that are waiting for messages.
         waiting: i64,
         /// Number of pops that hold a lease.
@@ -74,6 +79,8 @@ models! {
         held_by_order: bool,
         /// Problems and their remedies, as text for people.
         advice: Vec<String>,
+        /// The problems of the group and of its queue.
+        problems: Vec<ListedProblem<'a>>,
     }
 
     /// The cursors of a consumer group on one queue.
@@ -129,14 +136,46 @@ impl Serialize for ByQueue<'_> {
 const LAG_SECONDS_DEFAULT: f64 = 3600.0;
 /// A group whose oldest pending message is older than this has the state `Lagging`.
 const LAGGING_SECONDS: i64 = 300;
+/// How long a listing waits for the checks before it shows the stored problems.
+const CHECK_WAIT: Duration = Duration::from_secs(2);
+const PROBLEMS_PER_KIND: i64 = 10_000;
+
+/// Problems by their queue and group.
+type ProblemIndex<'a> = HashMap<(Option<&'a str>, Option<&'a str>), Vec<&'a Problem>>;
 
 pub async fn all(state: AppState, caller: Caller, query: Query) -> ApiResult {
     let totals = state.broker()?.group_list().totals(caller.tenant).await?;
     let with_consumers = query.boolean("consumers")? == Some(true);
-    Ok(reply(&Rows::new(totals.iter().map(|group| row_of(group, with_consumers)))))
+    let problems = if with_consumers {
+        let all = state.broker()?.problems();
+        all.freshen(CHECK_WAIT).await;
+        all.list(ProblemFilter::Tenant(caller.tenant), PROBLEMS_PER_KIND).await?
+    } else {
+        Vec::new()
+    };
+    let mut index = ProblemIndex::new();
+    for problem in &problems {
+        index.entry((problem.queue.as_deref(), problem.group.as_deref())).or_default().push(problem);
+    }
+    Ok(reply(&Rows::new(totals.iter().map(|group| row_of(group, with_consumers.then(|| consumers_of(group, &index)))))))
 }
 
-fn row_of(totals: &GroupTotals, with_consumers: bool) -> ConsumerGroup<'_> {
+fn consumers_of<'a>(totals: &'a GroupTotals, index: &ProblemIndex<'a>) -> GroupConsumers<'a> {
+    let (queue, group) = (Some(totals.queue.as_str()), Some(totals.group.as_str()));
+    let subjects = [(queue, group), (queue, None), (None, group), (None, None)];
+    let problems: Vec<&Problem> = subjects.iter().filter_map(|subject| index.get(subject)).flatten().copied().collect();
+    let own = problems.iter().filter(|problem| problem.group.is_some());
+    GroupConsumers {
+        waiting: totals.consumers.waiting,
+        holding_leases: totals.holders,
+        late_acks: totals.consumers.late_acks,
+        held_by_order: totals.is_held_by_order(),
+        advice: own.map(|problem| format!("{} {}", problem.found, problem.advice())).collect(),
+        problems: problems.iter().copied().map(ListedProblem::from).collect(),
+    }
+}
+
+fn row_of<'a>(totals: &'a GroupTotals, consumers: Option<GroupConsumers<'a>>) -> ConsumerGroup<'a> {
     let state = match totals {
         GroupTotals { lag_seconds, .. } if *lag_seconds > LAGGING_SECONDS => "Lagging",
         GroupTotals { has_consumed: true, .. } => "Stable",
@@ -159,13 +198,7 @@ fn row_of(totals: &GroupTotals, with_consumers: bool) -> ConsumerGroup<'_> {
         conflation: totals.conflation,
         paused: totals.is_group_paused,
         limited: totals.is_limited(),
-        consumers: with_consumers.then(|| GroupConsumers {
-            waiting: totals.consumers.waiting,
-            holding_leases: totals.holders,
-            late_acks: totals.consumers.late_acks,
-            held_by_order: totals.is_held_by_order(),
-            advice: totals.advice().iter().map(|advice| format!("{} {}", advice.found, advice.remedy)).collect(),
-        }),
+        consumers,
     }
 }
 

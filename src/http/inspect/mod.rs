@@ -6,6 +6,7 @@ pub mod fetch;
 pub mod groups;
 pub mod messages;
 pub mod partitions;
+pub mod problems;
 pub mod resources;
 pub mod retention;
 pub mod search;

@@ -187,7 +187,7 @@ models! {
         pending: i64,
         /// Number of pending messages under a lease.
         processing: i64,
-        /// Number of pending messages without a lease.
+        /// Number of pending messages without a lease, except those that wait for a retry on an unordered queue.
         ready: i64,
         partitions_pending: i64,
         partitions_ready: i64,
@@ -356,10 +356,9 @@ pub async fn depth(state: AppState, caller: Caller, Path(name): Path<String>, Ra
     let Some(depth) = state.broker()?.inspection().depth(caller.queue(&name), group).await? else {
         return Ok(queue_not_found());
     };
-    let Depth { pending, processing, partitions_pending, partitions_ready, conflation, partitions } = depth;
-    let ready = pending - processing;
+    let Depth { pending, processing, ready, partitions_pending, partitions_ready, conflation, partitions } = depth;
     let rows = partitions.into_iter().map(|partition| PartitionDepth {
-        ready: partition.pending - partition.processing,
+        ready: partition.ready,
         partition: partition.name,
         pending: partition.pending,
         processing: partition.processing,

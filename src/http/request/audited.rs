@@ -73,6 +73,7 @@ async fn serve(state: AppState, route: &Route, mut request: Request, next: Next)
     let response = next.run(request).await;
     let is_nothing = response.status().is_client_error() || response.extensions().get::<NothingDone>().is_some();
     let Some(broker) = state.broker.get().filter(|_| !is_nothing) else { return Ok(response) };
+    broker.problems().invalidate();
     // A repeated request may have found its work done, by a commit that has not reached the standby.
     let is_change = route.method != Method::Get && !response.status().is_server_error();
     let is_unconfirmed = is_change && broker.await_standby().await.is_err();

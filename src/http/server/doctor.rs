@@ -1,7 +1,10 @@
 //! `GET /api/v1/system/doctor`, which checks the database, the other brokers and this process for safety and
 //! performance problems.
 
+use crate::broker::console::doctor::diagnosis;
+use crate::broker::problems::database_unavailable;
 use crate::http::error::ApiResult;
+use crate::http::inspect::problems::ListedProblem;
 use crate::http::routes::{Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
 use crate::http::schema::words;
@@ -31,21 +34,28 @@ models! {
         verdict: &'a str = words(&["good", "doubtful", "bad"]),
         found: &'a str,
         advice: &'a str,
+        /// Present if the finding is an entry of the list of problems.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        problem: Option<ListedProblem<'a>>,
     }
 }
 
 pub async fn doctor(state: AppState) -> ApiResult {
-    let broker = state.broker()?;
-    let findings = broker.console().examine(broker.peers(), broker.limits().disk().space()).await?;
-    let findings = findings.iter().map(|one| DoctorFinding {
+    let broker = state.broker.get();
+    let findings = match broker {
+        Some(broker) => broker.console().examine(broker.peers(), broker.limits().disk().space()).await?,
+        None => vec![diagnosis(database_unavailable(&state.boot_obstacle.lock()))],
+    };
+    let findings = findings.iter().map(|(one, problem)| DoctorFinding {
         what: one.what,
         verdict: one.verdict.into_str(),
         found: &one.found,
         advice: &one.advice,
+        problem: problem.as_ref().map(ListedProblem::from),
     });
     Ok(reply(&DoctorReport {
         version: env!("CARGO_PKG_VERSION"),
-        broker: broker.peers().name(),
+        broker: broker.map_or("", |broker| broker.peers().name()),
         now: Time::millis(chrono::Utc::now()),
         findings: findings.collect(),
     }))

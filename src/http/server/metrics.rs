@@ -106,7 +106,7 @@ pub async fn prometheus(state: AppState) -> Response {
     metrics::gauge!(names::HTTP_CONNECTIONS_MAX).set(connections_max as f64);
     figures(&state).publish();
     let per_queue = state.broker.get().map(Broker::watched_queues_exposition).unwrap_or_default();
-    let vacuum = state.broker.get().map(|broker| broker.console().vacuum().exposition()).unwrap_or_default();
+    let vacuum = state.broker.get().map(|broker| broker.problems().vacuum().exposition()).unwrap_or_default();
     let headers =
         [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8"), (header::CACHE_CONTROL, "no-cache")];
     (headers, state.metrics.render() + &per_queue + &vacuum).into_response()

@@ -1,7 +1,6 @@
 //! The state that all handlers share. It has no connection pool, so only the broker layer can reach the database.
 
 pub mod connection_slots;
-pub mod unknown_statuses;
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -16,13 +15,14 @@ use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerError;
+use crate::broker::problems::unknown_statuses::Tally;
 use crate::broker::spool::Spool;
 use crate::config::{SqsConfig, StateConfig};
 use crate::http::access::AccessRule;
 use crate::http::authentication::Guard;
+use crate::ids::TenantId;
 use crate::shutdown::Shutdown;
 use connection_slots::ConnectionSlots;
-use unknown_statuses::UnknownStatuses;
 
 /// A handle to the [`Shared`] state. Cloning must be cheap, because axum clones it several times per request.
 #[derive(Clone)]
@@ -53,8 +53,8 @@ pub struct Shared {
     /// Whether other machines can reach the broker without authentication.
     pub is_open: bool,
     pub connection_slots: ConnectionSlots,
-    /// Recently received ack statuses that the protocol does not define, such as `done`. The console shows them.
-    pub unknown_statuses: UnknownStatuses,
+    /// Why `broker` is still empty.
+    pub boot_obstacle: Arc<parking_lot::Mutex<String>>,
     /// A client that sends more bad requests than this in ten seconds is throttled. 0 turns throttling off.
     pub bad_requests_max: u32,
     /// The access rules of all routes, from which the console decides which links and buttons to show.
@@ -103,6 +103,12 @@ impl AppState {
     /// Whether a maintenance mode is active on this broker.
     pub fn is_on(&self, mode: Mode) -> bool {
         self.broker.get().is_some_and(|broker| broker.maintenance().is_on(mode))
+    }
+
+    pub fn record_unknown_statuses(&self, tenant: TenantId, group: &str, tally: &Tally) {
+        if let Some(broker) = self.broker.get() {
+            broker.problems().unknown_statuses().record(tenant, group, tally);
+        }
     }
 
     /// Reserves memory from [`Shared::waiting`], or fails with a 429 if that budget is exhausted.

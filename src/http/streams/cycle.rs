@@ -46,7 +46,7 @@ async fn respond(state: &AppState, caller: Caller, sub: Option<&str>, body: Mess
     let (request, held) =
         decode_within(&state.memory, (Purpose::Request, held), &bytes, decode::decode, cost).await??;
     if let Some(ack) = &request.ack {
-        state.unknown_statuses.record(caller.tenant, &request.group, &ack.unknown);
+        state.record_unknown_statuses(caller.tenant, &request.group, &ack.unknown);
     }
     let broker = state.broker()?;
     let cycle = partition_of(broker, &request.partition).ok_or(CycleRefusal::PartitionNotFound).and_then(|partition| {

@@ -9,13 +9,13 @@ use serde_json::value::RawValue;
 
 use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::messages::headers::Headers;
+use crate::broker::problems::unknown_statuses::Tally;
 use crate::broker::push::PushItem;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal, StateValue};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::fields::{Field, NO_REPEATS, Text, fields};
 use crate::http::json::refuse_safeguards;
 use crate::http::request::extract::check_name;
-use crate::http::state::unknown_statuses::Tally;
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX, QUEUE_MODE_GROUP};
 
 fn given<'t>(text: Option<&'t Text<'_>>) -> Option<&'t str> {

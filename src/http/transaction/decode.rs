@@ -12,6 +12,7 @@ use uuid::Uuid;
 use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::messages::headers::Headers;
+use crate::broker::problems::unknown_statuses::Tally;
 use crate::broker::push::PushItem;
 use crate::broker::timers::Operation;
 use crate::broker::transaction::{Bundle, BundleAck, StateOperations};
@@ -23,7 +24,6 @@ use crate::http::json;
 use crate::http::kv::decode::{self as kv, Refused};
 use crate::http::push::delay::{self as push_delay, DelayError};
 use crate::http::request::extract::check_name;
-use crate::http::state::unknown_statuses::Tally;
 use crate::http::timers::decode as timers;
 use crate::ids::{DEFAULT_PARTITION, QUEUE_MODE_GROUP, TransactionHash};
 

@@ -18,7 +18,7 @@ macro_rules! start_of {
     };
 }
 
-/// SQL fragments shared by `positions!` and `positions_of_tenant!`, which list the groups' positions in partitions.
+/// SQL fragments shared by `positions!` and `positions_of_queues!`, which list the groups' positions in partitions.
 ///
 /// For a group that has popped, the cursor is read by an index lookup, which avoids dead row versions. A group that has
 /// never popped can have cursors too. These are found by scanning the partition's cursors, because a queue may have too
@@ -121,14 +121,14 @@ macro_rules! position_of {
     };
 }
 
-/// SQL for a `FROM` list that pairs each partition `p` of a tenant with each consumer group's position `c` in it. It
+/// SQL for a `FROM` list that pairs each partition `p` of the queues that match `$queues` with each consumer group's position `c` in it. It
 /// reads the groups and the partitions of each queue once. The partitions are sorted by id, so that consecutive lookups
 /// of cursors and segments use the same pages.
-macro_rules! positions_of_tenant {
-    ($tenant:literal) => {
+macro_rules! positions_of_queues {
+    ($queues:literal) => {
         concat!(
-            "(SELECT id FROM queen.queues WHERE tenant = ",
-            $tenant,
+            "(SELECT id FROM queen.queues WHERE ",
+            $queues,
             " OFFSET 0) q CROSS JOIN LATERAL ( \
                WITH partitions AS MATERIALIZED (SELECT id, name, log_start, last_offset, last_write_at \
                  FROM queen.log_partitions WHERE queue_id = q.id ORDER BY id + 0) \
@@ -166,5 +166,5 @@ macro_rules! due_again {
 }
 
 pub(in crate::store) use {
-    due_again, position_of, position_part, positions, positions_in_queue, positions_of_tenant, start_of, unfinished,
+    due_again, position_of, position_part, positions, positions_in_queue, positions_of_queues, start_of, unfinished,
 };

@@ -73,7 +73,8 @@ struct Inner {
     capacity: AtomicU32,
     /// Each connection that is checked out or being pinged holds a clone, so the reference count gives their number.
     borrowers: Arc<()>,
-    failure_logged: Mutex<Option<Instant>>,
+    /// When a failure to connect was last logged, and its cause.
+    failure_logged: Mutex<Option<(Instant, String)>>,
     idle: Arc<IdleConnections>,
 }
 
@@ -278,10 +279,16 @@ impl Pool {
         Ok((raw, opened))
     }
 
+    /// Why connections currently fail to open.
+    pub(in crate::store) fn recent_failure(&self) -> Option<String> {
+        let (at, cause) = self.0.failure_logged.lock().clone()?;
+        (at.elapsed() < FAILURE_LOG_INTERVAL + self.0.limits.checkout).then_some(cause)
+    }
+
     fn log_failure(&self, error: &Error) {
         let mut logged = self.0.failure_logged.lock();
-        if logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_INTERVAL) {
-            *logged = Some(Instant::now());
+        if logged.as_ref().is_none_or(|(at, _)| at.elapsed() >= FAILURE_LOG_INTERVAL) {
+            *logged = Some((Instant::now(), reason(error)));
             tracing::warn!(cause = reason(error), "could not open a connection to PostgreSQL");
         }
     }

@@ -18,8 +18,6 @@ pub(in crate::store) const REASON_CHARS: i32 = 500;
 pub struct RankedQueue {
     pub name: String,
     pub paused_at: Option<DateTime<Utc>>,
-    /// The queue's delivery delay in seconds: the larger of its options `delayedProcessing` and `windowBuffer`.
-    pub delay_seconds: i32,
     pub is_known: bool,
     pub partitions: i64,
     pub pending: i64,
@@ -39,8 +37,6 @@ pub enum QueueOrder {
     DeadLetters,
     Partitions,
     Size,
-    /// Paused queues first, then queues with a backlog but no consumer group, then by oldest pending message.
-    Stalled,
 }
 
 /// The activity of one queue during one minute, summed over all brokers.
@@ -100,8 +96,6 @@ pub struct LetterBurst {
     pub reason: String,
     pub hours_ago: i64,
     pub letters: i64,
-    pub earliest: DateTime<Utc>,
-    pub latest: DateTime<Utc>,
 }
 
 /// A dead letter without its payload.
@@ -136,7 +130,6 @@ pub struct ReasonFilter {
 macro_rules! ranked_columns {
     () => {
         "q.id, q.name, q.namespace, q.task, q.paused_at, s.queue_id IS NOT NULL AS is_known, \
-         greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, \
          coalesce(s.partitions, 0) AS partitions, coalesce(s.appended - s.evicted, 0) AS total, \
          coalesce(s.pending, 0) AS pending, coalesce(s.processing, 0) AS processing, \
          coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.retained_bytes, 0) AS retained_bytes, \
@@ -193,11 +186,6 @@ impl Store {
             QueueOrder::Pending => ranked!("pending DESC, q.name"),
             QueueOrder::Name => ranked!("q.name"),
             QueueOrder::Oldest => ranked!("s.oldest_pending_at NULLS LAST, q.name"),
-            QueueOrder::Stalled => ranked!(
-                "q.paused_at NULLS LAST, CASE WHEN s.oldest_pending_at IS NULL THEN 1 \
-                   ELSE (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = q.id LIMIT 1) END NULLS FIRST, \
-                 s.oldest_pending_at NULLS LAST, q.name"
-            ),
             QueueOrder::DeadLetters => ranked!("dead_letters DESC, q.name"),
             QueueOrder::Partitions => ranked!("partitions DESC, q.name"),
             QueueOrder::Size => ranked!("retained_bytes DESC, q.name"),
@@ -392,7 +380,7 @@ impl Store {
         sqlx::query_as(
             "SELECT d.queue_name, d.group_name, d.reason, \
                greatest(floor(extract(epoch FROM $2 - d.failed_at) / 3600), 0)::bigint AS hours_ago, \
-               count(*) AS letters, min(d.failed_at) AS earliest, max(d.failed_at) AS latest \
+               count(*) AS letters, max(d.failed_at) AS latest \
              FROM (SELECT d.queue_name, d.group_name, left(d.reason, $3) AS reason, d.failed_at FROM queen.dead_letters d \
                WHERE d.tenant = $1 AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
                ORDER BY d.failed_at DESC, d.id DESC LIMIT $4) d \

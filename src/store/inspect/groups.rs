@@ -10,18 +10,18 @@ use sqlx::query::QueryAs;
 use sqlx::{FromRow, Postgres};
 use uuid::Uuid;
 
-use crate::ids::{GroupId, PartitionId, TenantId};
+use crate::ids::{GroupId, PartitionId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::catalog::columns::consumed;
-use crate::store::catalog::positions::{position_of, positions_of_tenant};
+use crate::store::catalog::positions::{position_of, positions_of_queues};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::claims::STUCK_DELIVERIES;
 use crate::store::retention::windows::completed_seconds;
 use crate::store::statistics::backlog::position_lag;
 use crate::store::statistics::consumers::ConsumerCounts;
 
-/// The group of the console's test page, which retention ignores.
-const TEST_GROUP: &str = "__console_test__";
+/// The group of the console's test page, which retention ignores. Its SQL repeats this name.
+pub const TEST_GROUP: &str = "__console_test__";
 /// The statement timeout for queries that visit every cursor.
 const LONG_READ_MAX: Duration = Duration::from_secs(120);
 
@@ -29,6 +29,12 @@ const LONG_READ_MAX: Duration = Duration::from_secs(120);
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct GroupTotals {
     group_id: i32,
+    #[sqlx(try_from = "i32")]
+    pub queue_id: QueueId,
+    #[sqlx(try_from = "Uuid")]
+    pub tenant: TenantId,
+    /// When these totals were read, by the database's clock.
+    pub at: DateTime<Utc>,
     #[sqlx(rename = "group_name")]
     pub group: String,
     #[sqlx(rename = "queue_name")]
@@ -41,13 +47,18 @@ pub struct GroupTotals {
     pub stuck: i64,
     /// The number of partitions with a backlog that are waiting for a retry delay to end.
     pub retrying: i64,
-    /// The earliest time at which a retry delay ends in any partition.
-    pub next_retry_at: Option<DateTime<Utc>>,
+    /// When the group last received a message.
+    pub delivered_at: Option<DateTime<Utc>>,
+    /// The number of messages in flight on an unordered queue.
+    pub leased_messages: i64,
+    pub is_sqs: bool,
+    /// On an SQS queue with `maxConcurrency`, whether all messages in flight are hidden for longer than the queue's default.
+    pub is_put_off: bool,
     /// The number of pops that hold a live lease.
     pub holders: i64,
     /// The number of live leases, counted once in each of their partitions.
     pub leases: i64,
-    /// The number of uncompleted messages in the partitions that are leased as a whole.
+    /// The number of uncompleted messages in the partitions that are leased as a whole, except for a redelivery.
     pub leased_backlog: i64,
     #[sqlx(skip)]
     pub consumers: ConsumerCounts,
@@ -68,7 +79,7 @@ pub struct GroupTotals {
     pub is_behind_others: bool,
     /// The number of messages that the group has not completed.
     pub lag: i64,
-    /// The age of the oldest uncompleted message, or 0 if there is none.
+    /// The age of the oldest uncompleted message, or 0. On an unordered queue, only the wait of deliverable messages counts.
     pub lag_seconds: i64,
     /// Whether the group has ever completed a message.
     #[sqlx(rename = "consumed")]
@@ -105,7 +116,7 @@ pub struct CursorLag {
     pub consumed: i64,
     /// The number of messages that the group has not completed.
     pub lag: i64,
-    /// The age of the oldest uncompleted message, or 0 if there is none.
+    /// The age of the oldest uncompleted message, or 0. On an unordered queue, only the wait of deliverable messages counts.
     pub lag_seconds: i64,
     /// The commit time of the oldest uncompleted message.
     pub oldest_at: Option<DateTime<Utc>>,
@@ -116,7 +127,8 @@ pub struct CursorLag {
 macro_rules! group_of {
     ($key:literal) => {
         concat!(
-            " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.paused_at IS NOT NULL AS is_paused, \
+            " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.tenant, q.lease_time AS visibility_seconds, q.profile IS NOT NULL AS is_sqs, \
+                  q.paused_at IS NOT NULL AS is_paused, \
                   g.name = ANY (q.paused_groups) AS is_group_paused, q.ordered, q.max_concurrency, q.max_messages_per_second, \
                   greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, ",
             completed_seconds!(),
@@ -138,43 +150,52 @@ macro_rules! cursor_columns {
     };
 }
 
-const TOTALS: &str = concat!(
-    "SELECT g.name AS group_name, g.queue_name, a.group_id, a.cursors, a.lagging, a.stuck, a.retrying, a.next_retry_at, a.leases, \
-       a.leased_backlog, a.lag, a.consumed, \
-       (SELECT count(DISTINCT id) FROM (SELECT unnest(a.lease_ids) AS id UNION ALL \
-          SELECT d.lease_id FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
-            WHERE group_id = a.group_id AND partition_id = u.id AND due_at > statement_timestamp() OFFSET 0) d) l) AS holders, \
-       g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, g.completed_seconds, \
-       g.is_group_paused, g.ordered AS is_ordered, g.max_concurrency, g.max_messages_per_second, \
-       (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances \
-        WHERE group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) IS TRUE AS has_used_limit, \
-       coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - a.oldest_at)), 0), 0)::bigint AS lag_seconds \
-     FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
-             count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
-             count(*) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS retrying, \
-             min(c.not_before) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS next_retry_at, \
-             count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
-           + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
-             coalesce(sum(w.lag) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()), 0)::bigint \
-               AS leased_backlog, \
-             array_agg(c.worker_id) FILTER (WHERE c.lease_expires_at > statement_timestamp()) AS lease_ids, \
-             array_agg(c.partition_id) FILTER (WHERE c.message_leases > 0) AS shared_partitions, \
-             sum(w.lag)::bigint AS lag, bool_or(",
-    consumed!(),
-    " > 0) AS consumed, min(s.created_at) AS oldest_at \
-           FROM ",
-    positions_of_tenant!("$1"),
-    position_lag!(),
-    "GROUP BY c.group_id) a",
-    group_of!("a.group_id"),
-    "ORDER BY g.name, g.queue_name"
-);
+/// Selects the [`GroupTotals`] of the queues that match the condition `$queues`.
+macro_rules! totals {
+    ($queues:literal) => {
+        concat!(
+            "SELECT g.name AS group_name, g.queue_name, a.group_id, a.cursors, a.lagging, a.stuck, a.retrying, a.leases, \
+               g.queue_id, g.tenant, g.is_sqs, statement_timestamp() AS at, a.delivered_at, a.leased_messages, \
+               g.is_sqs AND g.max_concurrency > 0 AND NOT EXISTS (SELECT FROM unnest(a.shared_partitions) AS u (id), \
+                 LATERAL (SELECT FROM queen.deliveries WHERE group_id = a.group_id AND partition_id = u.id AND due_at BETWEEN statement_timestamp() \
+                   AND statement_timestamp() + make_interval(secs => greatest(g.visibility_seconds, 60)) LIMIT 1) d) AS is_put_off, \
+               a.leased_backlog, a.lag, a.consumed, \
+               (SELECT count(DISTINCT id) FROM (SELECT unnest(a.lease_ids) AS id UNION ALL \
+                  SELECT d.lease_id FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
+                    WHERE group_id = a.group_id AND partition_id = u.id AND due_at > statement_timestamp() OFFSET 0) d) l) AS holders, \
+               g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, g.completed_seconds, \
+               g.is_group_paused, g.ordered AS is_ordered, g.max_concurrency, g.max_messages_per_second, \
+               (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances \
+                WHERE group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) IS TRUE AS has_used_limit, \
+               coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - a.oldest_at)), 0), 0)::bigint AS lag_seconds \
+             FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
+                     count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
+                     count(*) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS retrying, \
+                     max(c.lease_acquired_at) AS delivered_at, coalesce(sum(c.leased_messages), 0)::bigint AS leased_messages, \
+                     count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
+                   + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
+                     coalesce(sum(w.lag) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() \
+                       AND coalesce(c.uncharged_attempts, 0) <= 1), 0)::bigint AS leased_backlog, \
+                     array_agg(c.worker_id) FILTER (WHERE c.lease_expires_at > statement_timestamp()) AS lease_ids, \
+                     array_agg(c.partition_id) FILTER (WHERE c.message_leases > 0) AS shared_partitions, \
+                     sum(w.lag)::bigint AS lag, bool_or(",
+            consumed!(),
+            " > 0) AS consumed, min(s.created_at) AS oldest_at \
+                   FROM ",
+            positions_of_queues!($queues),
+            position_lag!(),
+            "GROUP BY c.group_id) a",
+            group_of!("a.group_id"),
+            "ORDER BY g.name, g.queue_name"
+        )
+    };
+}
 
 const LAGGING: &str = concat!(
     "SELECT g.name AS group_name, g.queue_name, g.conflation, x.* FROM (SELECT c.group_id, ",
     cursor_columns!(),
     "FROM ",
-    positions_of_tenant!("$3"),
+    positions_of_queues!("tenant = $3"),
     position_lag!(),
     "WHERE w.lag > 0 AND s.created_at <= statement_timestamp() - make_interval(secs => $1) \
      ORDER BY s.created_at, c.partition_id, c.group_id LIMIT $2) x",
@@ -199,17 +220,30 @@ impl Store {
     /// Returns the lag of each of the tenant's consumer groups on each queue, sorted by group and queue name. This
     /// reads every cursor of the tenant once.
     pub async fn group_totals(&self, tenant: TenantId) -> StoreResult<Vec<GroupTotals>> {
-        let query = sqlx::query_as(TOTALS).bind(tenant.0).bind(STUCK_DELIVERIES);
+        self.read_totals(sqlx::query_as(totals!("tenant = $1")).bind(tenant.0)).await
+    }
+
+    /// Like [`Store::group_totals`], for some queues of any tenants.
+    pub async fn group_totals_of_queues(&self, queues: &[QueueId]) -> StoreResult<Vec<GroupTotals>> {
+        let ids: Vec<i32> = queues.iter().map(|queue| queue.0).collect();
+        self.read_totals(sqlx::query_as(totals!("id = ANY ($1::int[])")).bind(ids)).await
+    }
+
+    async fn read_totals(
+        &self,
+        query: QueryAs<'_, Postgres, GroupTotals, PgArguments>,
+    ) -> StoreResult<Vec<GroupTotals>> {
+        let query = query.bind(STUCK_DELIVERIES);
         let mut totals: Vec<GroupTotals> = self.read_with_long_timeout(query, "listing groups").await?;
         let counts = self.consumer_counts(totals.iter().map(|group| group.group_id).collect()).await?;
-        let mut least_lags: HashMap<String, i64> = HashMap::new();
+        let mut least_lags: HashMap<QueueId, i64> = HashMap::new();
         for group in totals.iter().filter(|group| group.completed_seconds.is_some() && group.group != TEST_GROUP) {
-            let least = least_lags.entry(group.queue.clone()).or_insert(group.lag);
+            let least = least_lags.entry(group.queue_id).or_insert(group.lag);
             *least = group.lag.min(*least);
         }
         for group in &mut totals {
             group.is_behind_others =
-                group.group != TEST_GROUP && least_lags.get(&group.queue).is_some_and(|least| *least < group.lag);
+                group.group != TEST_GROUP && least_lags.get(&group.queue_id).is_some_and(|least| *least < group.lag);
             group.consumers = counts.get(&GroupId(group.group_id)).copied().unwrap_or_default();
         }
         Ok(totals)

@@ -144,16 +144,24 @@ pub struct PartitionDepth {
     pub pending: i64,
     /// Pending messages that are under a live lease.
     pub processing: i64,
+    /// Pending messages without a lease. On an unordered queue, this excludes those that wait for a retry.
+    pub ready: i64,
 }
 
 macro_rules! depths {
     ($positions:expr) => {
         concat!(
-            "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing FROM ( \
-               SELECT p.name, w.pending, least(c.leased, w.pending) AS processing FROM ",
+            "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing, sum(ready)::bigint AS ready FROM ( \
+               SELECT p.name, w.pending, least(c.leased, w.pending) AS processing, \
+                 greatest(least(w.pending, p.last_offset - c.worst_due) - c.leased, 0) AS ready FROM ",
             page_of_partitions!(),
-            partition_backlog!("", $positions),
-            "UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0 FROM queen.staged_messages \
+            partition_backlog!(
+                ", min(greatest(c.committed, c.net_position) + CASE WHEN c.handed_out IS NOT NULL AND c.not_before IS NOT NULL THEN ( \
+                   SELECT count(*) FROM queen.deliveries WHERE group_id = c.group_id AND partition_id = c.partition_id \
+                     AND due_at > statement_timestamp() AND lease_id IS NULL AND log_offset + 0 >= p.log_start) ELSE 0 END) AS worst_due",
+                $positions
+            ),
+            "UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0, count(*) AS ready FROM queen.staged_messages \
                  WHERE tenant = q.tenant AND queue = q.name AND partition >= coalesce($2, '') AND partition IS DISTINCT FROM $2 \
                  GROUP BY partition ORDER BY staged_messages.partition LIMIT $3) s WHERE q.id = $1) d \
              GROUP BY name ORDER BY name LIMIT $3",

@@ -38,13 +38,18 @@ macro_rules! partition_backlog {
 }
 
 /// SQL joins that compute the lag of the cursor row `c` in the partition row `p`. `w.lag` counts the uncompleted
-/// messages, `w.first` is the offset of the first one, and `s.created_at` is its commit time.
+/// messages, `w.first` is the offset of the first one, and `s.created_at` is its commit time. On an unordered queue,
+/// `s.created_at` is the earliest time since which a message has been deliverable, or NULL if none is.
 macro_rules! position_lag {
     () => {
         " CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) + 1 AS first, \
             greatest(p.last_offset - greatest(c.committed, c.net_position, p.log_start - 1), 0) AS lag) w \
-          LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE w.lag > 0 \
-            AND s.partition_id = c.partition_id AND s.base_offset <= w.first ORDER BY s.base_offset DESC LIMIT 1) s ON true "
+          LEFT JOIN LATERAL (SELECT least( \
+            (SELECT s.created_at FROM queen.log_segments s WHERE (c.handed_out >= p.last_offset) IS NOT TRUE AND s.partition_id = c.partition_id \
+               AND s.base_offset <= greatest(w.first, c.handed_out + 1) ORDER BY s.base_offset DESC LIMIT 1), \
+            CASE WHEN c.next_due <= statement_timestamp() THEN (SELECT due_at FROM queen.deliveries \
+              WHERE group_id = c.group_id AND partition_id = c.partition_id AND due_at BETWEEN c.next_due AND statement_timestamp() \
+                AND log_offset + 0 >= w.first ORDER BY due_at LIMIT 1) END) AS created_at WHERE w.lag > 0 OFFSET 0) s ON true "
     };
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use crate::ids::{GroupId, PartitionId, TenantId};
+use crate::ids::{GroupId, PartitionId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, newest};
 
@@ -35,6 +35,7 @@ macro_rules! live_counts {
          WHERE b.last_seen > clock_timestamp() - interval '10 seconds' GROUP BY u.group_id"
     };
 }
+pub(in crate::store) use live_counts;
 
 impl Store {
     /// Replaces this broker's report, and deletes those of brokers that no longer exist.
@@ -68,21 +69,6 @@ impl Store {
             .into_iter()
             .map(|(id, waiting, late_acks)| (GroupId(id), ConsumerCounts { waiting, late_acks }))
             .collect())
-    }
-
-    /// The tenants that have late acks or waiting consumers, those with the most first.
-    pub async fn tenants_with_consumers(&self) -> StoreResult<Vec<TenantId>> {
-        let tenants: Vec<Uuid> = sqlx::query_scalar(concat!(
-            "SELECT q.tenant FROM (",
-            live_counts!(),
-            ") r, LATERAL (SELECT queue_id FROM queen.consumer_groups WHERE id = r.group_id OFFSET 0) g, \
-               LATERAL (SELECT tenant FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
-             GROUP BY q.tenant ORDER BY sum(r.late_acks) DESC, sum(r.waiting) DESC"
-        ))
-        .fetch_all(&self.pool)
-        .timed("listing groups")
-        .await?;
-        Ok(tenants.into_iter().map(TenantId).collect())
     }
 
     /// Sums counts of acks, given by partition and group name, for each group that exists. The largest sum is first.

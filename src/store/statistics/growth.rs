@@ -35,15 +35,9 @@ const GROWING: &str = "SELECT q.tenant, q.name, s.retained_bytes AS bytes, g.byt
        LATERAL (SELECT least(s.recent_messages / greatest(s.recent_seconds, 60) * 86400 \
          * s.retained_bytes / greatest(s.segment_messages, 1), 1e18)::bigint AS bytes_per_day) g \
      WHERE s.retained_bytes >= 1048576 AND g.bytes_per_day >= 1048576 AND s.last_write_at > now() - interval '25 hours' \
-       AND ($1::uuid IS NULL OR q.tenant = $1) AND NOT q.fenced AND q.max_wait_time_seconds <= 0 \
+       AND NOT q.fenced AND q.max_wait_time_seconds <= 0 \
        AND NOT (q.retention_enabled AND greatest(q.retention_seconds, q.completed_retention_seconds) > 0) \
      ORDER BY g.bytes_per_day DESC, q.name LIMIT 1000";
-
-const TENANTS_BEHIND_RETENTION: &str = "SELECT q.tenant FROM queen.stats s, \
-       LATERAL (SELECT * FROM queen.queues WHERE id = s.queue_id OFFSET 0) q \
-     WHERE s.pending > 0 AND q.retention_enabled AND q.completed_retention_seconds > 0 \
-       AND s.oldest_pending_at < now() - make_interval(secs => q.completed_retention_seconds) \
-     GROUP BY q.tenant ORDER BY min(s.oldest_pending_at)";
 
 /// A queue that receives messages and has no retention.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -61,15 +55,8 @@ impl Store {
         query.execute(&self.claims).timed("summing sizes").await.map(drop)
     }
 
-    /// Lists the growing queues of one tenant or of all, fastest first.
-    pub async fn growing_queues(&self, tenant: Option<TenantId>) -> StoreResult<Vec<GrowingQueue>> {
-        sqlx::query_as(GROWING).bind(tenant.map(|tenant| tenant.0)).fetch_all(&self.pool).timed("watched queues").await
-    }
-
-    /// The tenants that have unfinished messages older than their queue's `completedRetentionSeconds`.
-    pub async fn tenants_behind_retention(&self) -> StoreResult<Vec<TenantId>> {
-        let tenants: Vec<Uuid> =
-            sqlx::query_scalar(TENANTS_BEHIND_RETENTION).fetch_all(&self.pool).timed("listing groups").await?;
-        Ok(tenants.into_iter().map(TenantId).collect())
+    /// Lists the growing queues of all tenants, fastest first.
+    pub async fn growing_queues(&self) -> StoreResult<Vec<GrowingQueue>> {
+        sqlx::query_as(GROWING).fetch_all(&self.pool).timed("watched queues").await
     }
 }

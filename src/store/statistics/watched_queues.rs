@@ -20,6 +20,7 @@ const GROUPS_MAX: i64 = 1_000;
 pub struct WatchedSnapshot {
     pub queue_id: i32,
     pub name: String,
+    pub is_unordered: bool,
     pub retained: i64,
     pub pending: i64,
     pub leased: i64,
@@ -79,14 +80,14 @@ impl Store {
     /// Reads the precomputed statistics of the named queues. Names that do not exist are skipped.
     pub async fn watched_snapshots(&self, tenant: TenantId, names: &[String]) -> StoreResult<Vec<WatchedSnapshot>> {
         sqlx::query_as(
-            "SELECT q.id AS queue_id, u.name, coalesce(s.appended - s.evicted, 0) AS retained, \
+            "SELECT q.id AS queue_id, u.name, NOT q.ordered AS is_unordered, coalesce(s.appended - s.evicted, 0) AS retained, \
                coalesce(s.pending, 0) AS pending, coalesce(s.processing, 0) AS leased, \
                coalesce(s.dead_letters, 0) AS dead_letters, \
                coalesce(greatest(extract(epoch FROM clock_timestamp() - s.oldest_pending_at), 0), 0)::float8 \
                  AS oldest_pending_age, \
                extract(epoch FROM clock_timestamp() - s.computed_at)::float8 AS age, s.computed_at \
              FROM unnest($1::text[]) AS u (name) \
-             CROSS JOIN LATERAL (SELECT q.id FROM queen.queues q \
+             CROSS JOIN LATERAL (SELECT q.id, q.ordered FROM queen.queues q \
                WHERE q.tenant = $2 AND q.name = ANY (ARRAY[u.name]) LIMIT 1) q \
              LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = ANY (ARRAY[q.id]) LIMIT 1) s ON true",
         )

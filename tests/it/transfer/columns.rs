@@ -7,7 +7,7 @@ const CARRIED: &str = "consumer_groups:14 dead_letters:17 group_replays:7 kv:9 k
     log_partitions:9 log_segments:7 log_txns:5 queue_subscriptions:9 queues:43 deliveries:11 send_keys:6 staged_messages:9 \
     staged_timers:13 stream_queries:9 stream_shards:9 stream_state:9 tenant_limits:6 timers:23";
 /// The tables that exports leave out, because they are derived, hold history, or belong to the database.
-const LEFT_OUT: &str = "group_uses older_seeks queue_intake queue_usage scan_marks \
+const LEFT_OUT: &str = "group_uses older_seeks problems unread_expiries queue_intake queue_usage scan_marks \
     audit_trail broker_minutes broker_words brokers clock clock_marks consumer_reports deleted_names deleted_queues empty_partitions \
     group_allowances group_minutes import_parts import_staged imports key_locks lag_minutes leases letter_jobs lifetime log_age_lists \
     log_ages loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \

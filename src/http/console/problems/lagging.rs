@@ -4,7 +4,6 @@ use chrono::{DateTime, TimeDelta, Utc};
 use maud::{Markup, html};
 
 use crate::broker::console::trends::TrendPoint;
-use crate::broker::inspect::groups::GroupTotals;
 use crate::http::console::cause::cause_text;
 use crate::http::console::text::{count, counted, moment};
 
@@ -44,22 +43,9 @@ impl Span {
     }
 }
 
-/// Explains why a group lags, from its per-minute statistics (oldest first) and its latest dead-letter error, `cause`.
-pub(super) fn explain(group: &GroupTotals, minutes: &[TrendPoint], cause: Option<&String>) -> Markup {
-    if group.is_paused {
-        return html! { "The queue is paused, so the group receives no messages." };
-    }
-    html! {
-        (activity(group, minutes, cause))
-        @if let Some(at) = group.next_retry_at {
-            " A retry delay is holding back " @if !group.is_ordered { "some messages of " }
-            (counted(group.retrying, "partition")) ". The next retry is at " (moment(at)) "."
-        }
-    }
-}
-
 /// Describes how many messages the consumer group received and acknowledged in the last minutes that have statistics.
-fn activity(group: &GroupTotals, minutes: &[TrendPoint], cause: Option<&String>) -> Markup {
+/// `minutes` is sorted oldest first, and `cause` is the error of the group's latest dead letter.
+pub(super) fn activity(minutes: &[TrendPoint], cause: Option<&String>) -> Markup {
     let mut latest: Vec<&TrendPoint> = Vec::new();
     for minute in minutes.iter().rev().filter(|minute| minute.acked.is_some()) {
         if latest.last().is_some_and(|later| later.at - minute.at > MINUTE) {
@@ -74,9 +60,6 @@ fn activity(group: &GroupTotals, minutes: &[TrendPoint], cause: Option<&String>)
             (span.times())
             @if span.delivered > 0 { "the group received " (counted(span.delivered, "message")) " but sent no acks." }
             @else { "the group received no messages and sent no acks." }
-            @if group.leases > 0 { " Its consumers now hold " (counted(group.leases, "lease")) "." }
-            @else if group.consumers.waiting > 0 { " It has " (counted(group.consumers.waiting, "waiting consumer")) "." }
-            @else if group.retrying < group.lagging || !group.is_ordered { " Check that its consumers are running." }
         };
     }
     latest.truncate(RECENT_MINUTES);

@@ -1,6 +1,7 @@
 //! Reports tenant moves and imports that appear to be stuck.
 
-use super::{Finding, Severity};
+use super::kind::Kind;
+use crate::store::problems::Problem;
 use crate::store::tenant_states::{State, TenantState};
 
 /// A tenant move is reported as stuck if its final switch to the target cell takes longer than this.
@@ -9,7 +10,7 @@ const SWITCH_SECONDS_MAX: f64 = 10.0;
 const WORK_SECONDS_MAX: f64 = 3600.0;
 
 /// Returns a warning if the tenant's move, import or data deletion appears to be stuck.
-pub(super) fn finding(row: &TenantState) -> Option<Finding> {
+pub(super) fn problem(row: &TenantState) -> Option<Problem> {
     let TenantState { tenant, age_seconds, .. } = row;
     let advice = match row.state {
         State::Switching if *age_seconds > SWITCH_SECONDS_MAX => {
@@ -28,7 +29,7 @@ pub(super) fn finding(row: &TenantState) -> Option<Finding> {
         State::Importing => return None,
         _ => "The tenant's data is still being deleted. Look for tenant_purge in the broker's log.".to_owned(),
     };
-    let verdict = if row.state == State::Switching { Severity::Bad } else { Severity::Doubtful };
-    let found = format!("tenant {tenant} has been in the state {} for {age_seconds:.0} s", row.state.into_str());
-    Some(Finding { what: "Tenant move", verdict, found, advice })
+    let found = format!("Tenant {tenant} has been in the state {} for {age_seconds:.0} s.", row.state.into_str());
+    let problem = Kind::MoveStuck.of_cell(&tenant.to_string(), "A tenant's move is stuck").explained(found, advice);
+    Some(Problem { is_critical: row.state == State::Switching, ..problem })
 }

@@ -1,4 +1,4 @@
-//! Monitors what prevents vacuum from removing dead rows, for `regent doctor`, the console and the metrics.
+//! Monitors what prevents vacuum from removing dead rows.
 //!
 //! PostgreSQL reports no start time for some blockers: replication slots, standbys, and transactions that the broker's
 //! role may not inspect. The age of such a blocker counts from when this broker first saw it with its current
@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 
-use super::{Finding, Severity};
+use super::kind::Kind;
 use crate::broker::error::BrokerResult;
 use crate::metrics::{ALL, VACUUM_BLOCKED_SECONDS, VACUUM_BLOCKERS};
 use crate::store::Store;
-pub use crate::store::inspect::vacuum::Blocker;
+use crate::store::inspect::vacuum::Blocker;
+use crate::store::problems::Problem;
 use crate::supervisor::Supervisor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
@@ -25,12 +26,10 @@ const TRANSACTIONS_MAX: i64 = 50_000;
 /// A transaction in another database, or an active logical replication slot, is reported once it has held back vacuum
 /// for this many seconds.
 const INDIRECT_SECONDS_MAX: f64 = 300.0;
-/// `regent doctor` lists at most this many blockers.
-const FINDINGS_MAX: usize = 10;
 
 impl Blocker {
     /// Whether this has held back vacuum for long enough to need attention.
-    pub fn is_problem(&self) -> bool {
+    fn is_problem(&self) -> bool {
         if self.is_indirect {
             self.seconds >= INDIRECT_SECONDS_MAX
         } else {
@@ -39,7 +38,7 @@ impl Blocker {
     }
 
     /// Formats the blocker's age in time and in transactions.
-    pub fn age(&self) -> String {
+    fn age(&self) -> String {
         let bound = if self.since.is_some() { "" } else { "at least " };
         let time = match self.seconds as u64 {
             seconds @ ..120 => format!("{seconds} s"),
@@ -82,23 +81,42 @@ impl Observed {
 }
 
 impl VacuumWatch {
-    pub(in crate::broker::console) fn new(store: Store) -> VacuumWatch {
+    pub(super) fn new(store: Store) -> VacuumWatch {
         VacuumWatch { store, latest: Arc::default() }
     }
 
     /// Starts a background task that periodically queries for whatever holds back vacuum.
-    pub fn work(&self, supervisor: &Supervisor) {
-        supervisor.repeat("vacuum_blockers", POLL_INTERVAL, self, |watch| async move {
-            watch.query_blockers().await.map(drop)
-        });
+    pub(super) fn work(&self, supervisor: &Supervisor) {
+        supervisor.repeat("vacuum_blockers", POLL_INTERVAL, self, |watch| async move { watch.query_blockers().await });
     }
 
-    /// Returns the transactions, replication slots and standbys that hold back vacuum, oldest transaction id first.
-    pub async fn query_blockers(&self) -> BrokerResult<Vec<Blocker>> {
+    pub(super) async fn query_blockers(&self) -> BrokerResult<()> {
         let blockers = self.store.vacuum_blockers().await?;
-        let mut latest = self.latest.lock();
-        latest.update(blockers, Instant::now());
-        Ok(latest.blockers.clone())
+        self.latest.lock().update(blockers, Instant::now());
+        Ok(())
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let problem = |one: &Blocker| {
+            let found = format!("Vacuum is held back by {}; age: {}", one.holder, one.age());
+            let remedy = format!("PostgreSQL cannot remove dead rows, so tables grow. {}", one.instruction);
+            let problem = Kind::VacuumBlocked.of_cell(&one.holder, "Vacuum is held back").explained(found, remedy);
+            Problem {
+                since: one.since,
+                command: one.statement.clone(),
+                ..problem.sized(one.transactions, "transactions old")
+            }
+        };
+        self.latest.lock().blockers.iter().filter(|one| one.is_problem()).map(problem).collect()
+    }
+
+    /// Names the oldest blocker, for a report in which none is a problem.
+    pub fn summary(&self) -> String {
+        let latest = self.latest.lock();
+        match latest.blockers.iter().filter(|one| one.seconds >= 1.0).max_by(|a, b| a.seconds.total_cmp(&b.seconds)) {
+            Some(one) => format!("held back only briefly, by {}; age: {}. {}", one.holder, one.age(), one.fix()),
+            None => "not held back".to_owned(),
+        }
     }
 
     /// Renders the last known vacuum blockers as Prometheus text, with one series for each kind of blocker.
@@ -121,27 +139,6 @@ impl VacuumWatch {
         });
         recorder.handle().render()
     }
-}
-
-/// Returns one warning for each blocker that has held back vacuum for too long. If there is no such blocker, returns a
-/// `Good` finding that names the oldest blocker.
-pub(super) fn findings(blockers: &[Blocker]) -> Vec<Finding> {
-    let finding = |verdict, found, advice| Finding { what: "vacuum", verdict, found, advice };
-    let problem = |one: &Blocker| {
-        let found = format!("held back by {}; age: {}", one.holder, one.age());
-        let advice = format!("PostgreSQL cannot remove dead rows, so tables grow. {}", one.fix());
-        finding(Severity::Doubtful, found, advice)
-    };
-    let problems: Vec<Finding> =
-        blockers.iter().filter(|one| one.is_problem()).take(FINDINGS_MAX).map(problem).collect();
-    if !problems.is_empty() {
-        return problems;
-    }
-    let found = match blockers.iter().filter(|one| one.seconds >= 1.0).max_by(|a, b| a.seconds.total_cmp(&b.seconds)) {
-        Some(one) => format!("held back only briefly, by {}; age: {}. {}", one.holder, one.age(), one.fix()),
-        None => "not held back".to_owned(),
-    };
-    vec![finding(Severity::Good, found, String::new())]
 }
 
 #[cfg(test)]

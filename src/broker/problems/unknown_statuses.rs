@@ -1,13 +1,15 @@
 //! Ack statuses that the protocol does not define, such as `done` or `COMPLETED`.
 //!
 //! They count as `failed`, so a consumer with a mistyped status turns every message into a dead letter while each of its
-//! acks succeeds. The broker therefore counts them, logs the first of each spelling, and keeps them for the console.
+//! acks succeeds. The broker therefore counts them, logs the first of each spelling, and lists them as problems.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use parking_lot::Mutex;
 
+use super::kind::{Kind, group_name};
 use crate::broker::ack::resolve::decision::{AckStatus, Signal};
 use crate::ids::TenantId;
+use crate::store::problems::Problem;
 
 /// The maximum number of distinct unknown ack statuses kept per request and per tenant. Further ones are only counted.
 const SPELLINGS_MAX: usize = 16;
@@ -16,6 +18,8 @@ const ENTRIES_MAX: usize = 1024;
 const SPELLING_BYTES_MAX: usize = 64;
 /// An unknown ack status that was not received for this long is forgotten, and is logged again if it returns.
 const KEPT_FOR: TimeDelta = TimeDelta::days(1);
+/// It is a problem for this long after its last ack.
+const LISTED_FOR: TimeDelta = TimeDelta::minutes(10);
 
 /// Counts the acks of one request whose status the protocol does not define, such as `done`.
 #[derive(Debug, Default)]
@@ -47,15 +51,15 @@ impl Tally {
 
 /// An ack status that the protocol does not define, such as `done`, which a tenant's consumers have sent.
 #[derive(Clone, Debug)]
-pub struct UnknownStatus {
+struct UnknownStatus {
     tenant: TenantId,
     /// The status as it was sent, cut to 64 bytes.
-    pub spelling: String,
+    spelling: String,
     /// The consumer group that most recently sent this status.
-    pub group: String,
-    pub acks: u64,
-    pub first_at: DateTime<Utc>,
-    pub last_at: DateTime<Utc>,
+    group: String,
+    acks: u64,
+    first_at: DateTime<Utc>,
+    last_at: DateTime<Utc>,
 }
 
 /// Keeps the invalid ack statuses, such as `done`, that consumers have sent in the last 24 hours.
@@ -63,7 +67,7 @@ pub struct UnknownStatus {
 pub struct UnknownStatuses(Mutex<Vec<UnknownStatus>>);
 
 impl UnknownStatuses {
-    /// Records a request's unknown ack statuses in the metrics and for the console, and logs each one that is new.
+    /// Records a request's unknown ack statuses, and logs each one that is new.
     pub fn record(&self, tenant: TenantId, group: &str, tally: &Tally) {
         if tally.acks > 0 {
             metrics::counter!(crate::metrics::ACK_UNKNOWN_STATUSES).increment(tally.acks);
@@ -80,10 +84,19 @@ impl UnknownStatuses {
         }
     }
 
-    /// Returns the unknown ack statuses that the tenant has sent in the last day, in order of first appearance.
-    pub fn of(&self, tenant: TenantId) -> Vec<UnknownStatus> {
-        let since = Utc::now() - KEPT_FOR;
-        self.0.lock().iter().filter(|entry| entry.tenant == tenant && entry.last_at > since).cloned().collect()
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let problem = |status: &UnknownStatus| {
+            // The database may be unable to store some characters of an unchecked request.
+            let group = status.group.replace('\0', "");
+            let found = format!("The ack status \"{}\" counts as a failure.", status.spelling.escape_default());
+            let title = format!("Consumer group {} sends an unknown ack status", group_name(&group));
+            let problem = Kind::UnknownStatus.of_tenant(status.tenant, &status.spelling, title);
+            let problem =
+                problem.explained(found, "Use completed, failed, retry or dlq.").sized(status.acks as i64, "failed");
+            Problem { group: Some(group), since: Some(status.first_at), ..problem }
+        };
+        let since = Utc::now() - LISTED_FOR;
+        self.0.lock().iter().filter(|status| status.last_at > since).map(problem).collect()
     }
 
     /// Adds one request's unknown ack statuses to the stored ones, and returns those that were not stored yet.
@@ -128,14 +141,14 @@ mod tests {
         let sent = tally(&["completed", "ok", "failed", "retry", "dlq", "done", "FAILED", "done"]);
         assert_eq!(unknown.add(tenant, "g", &sent, now), ["done", "FAILED"]);
         assert!(unknown.add(tenant, "h", &sent, now).is_empty());
-        let done = &unknown.of(tenant)[0];
+        let done = unknown.0.lock()[0].clone();
         assert_eq!((done.spelling.as_str(), done.group.as_str(), done.acks), ("done", "h", 4));
-        assert!(unknown.of(other).is_empty());
+        assert!(unknown.problems().iter().all(|problem| problem.tenant == Some(tenant.0)));
 
         let words: Vec<String> = (0..100).map(|n| format!("{n}{}", "é".repeat(100))).collect();
         let many = tally(&words.iter().map(String::as_str).collect::<Vec<_>>());
         assert_eq!((many.acks, unknown.add(tenant, "g", &many, now).len()), (100, SPELLINGS_MAX - 2));
-        assert!(unknown.of(tenant).iter().all(|entry| entry.spelling.len() <= SPELLING_BYTES_MAX));
+        assert!(unknown.0.lock().iter().all(|entry| entry.spelling.len() <= SPELLING_BYTES_MAX));
         assert_eq!(unknown.add(other, "g", &sent, now).len(), 2);
         assert_eq!(unknown.add(tenant, "g", &sent, now + KEPT_FOR).len(), 2);
     }

@@ -1,0 +1,188 @@
+//! The problems of a consumer group that has a backlog.
+
+use chrono::{DateTime, TimeDelta, Utc};
+
+use super::kind::{Kind, counted};
+use crate::store::inspect::groups::{GroupTotals, TEST_GROUP};
+use crate::store::problems::Problem;
+
+/// A group lags once a message has been deliverable for this long.
+const BEHIND_SECONDS: i64 = 60;
+pub(super) const FAR_BEHIND_SECONDS: i64 = 300;
+/// Shorter waits beside a backlog are normal.
+const IDLE_SECONDS: i64 = 10;
+/// A shorter delay of retention is normal for a working group.
+const RETENTION_DELAY_SECONDS: f64 = 2.0;
+
+impl GroupTotals {
+    /// The group's problems, causes before their effects.
+    pub fn problems(&self, pops_are_paused: bool) -> Vec<Problem> {
+        if self.group == TEST_GROUP {
+            return self.forgotten_test().into_iter().collect();
+        }
+        if self.is_group_paused {
+            return self.forgotten_pause().into_iter().collect();
+        }
+        // Advice about the effects of these two would mislead.
+        if let Some(cause) = self.stuck_messages().or_else(|| self.held_slots()) {
+            return vec![cause];
+        }
+        [self.behind(pops_are_paused), self.idle_consumers(), self.held_retention()].into_iter().flatten().collect()
+    }
+
+    /// Whether the group works off a backlog under a limit. Without consumers, the limit does not explain the backlog.
+    pub fn is_limited(&self) -> bool {
+        let has_consumers = self.leases > 0 || self.consumers.waiting > 0 || self.has_used_limit;
+        let has_limit = self.max_concurrency > 0 || self.max_messages_per_second > 0;
+        has_limit && self.lag > 0 && has_consumers && !self.stands_still()
+    }
+
+    /// Whether more consumers could work on the backlog if it were not in leased partitions.
+    pub fn is_held_by_order(&self) -> bool {
+        let is_at_limit =
+            self.max_messages_per_second > 0 || (1..=self.leases).contains(&i64::from(self.max_concurrency));
+        let has_other_cause =
+            self.is_paused || self.is_group_paused || is_at_limit || self.conflation || self.stuck > 0;
+        // Every busy queue has a momentary backlog in leased partitions, so it must be a second old.
+        self.is_ordered && !has_other_cause && self.overdue() > 0 && self.leased_backlog > self.leases
+    }
+
+    /// Whether hidden SQS messages hold all slots while others wait. SQS cannot tell a backoff from a long job, so this
+    /// takes a minute, unless the consumers have put all of those messages off beyond the queue's own timeout.
+    fn stands_still(&self) -> bool {
+        let is_at_limit = (1..=self.leased_messages).contains(&i64::from(self.max_concurrency));
+        let quiet = self.delivered_at.map_or(0, |at| (self.at - at).num_seconds());
+        let threshold = if self.is_put_off { IDLE_SECONDS } else { BEHIND_SECONDS };
+        self.is_sqs && is_at_limit && !self.is_paused && quiet.min(self.overdue()) >= threshold
+    }
+
+    /// Seconds for which the oldest deliverable message has waited, not counting the queue's delivery delay.
+    fn overdue(&self) -> i64 {
+        if self.lag > 0 { self.lag_seconds - i64::from(self.delay_seconds) } else { 0 }
+    }
+
+    /// This is never before the group was created, even if its backlog is older.
+    fn overdue_since(&self) -> DateTime<Utc> {
+        let available = self.at - TimeDelta::seconds(self.overdue());
+        self.registered_at.map_or(available, |registered| registered.max(available))
+    }
+
+    fn problem(&self, kind: Kind, predicate: &str) -> Problem {
+        kind.of_group(self.tenant, &self.queue, &self.group, predicate).pending(self.lag)
+    }
+
+    fn behind(&self, pops_are_paused: bool) -> Option<Problem> {
+        let threshold = if self.has_consumed { BEHIND_SECONDS } else { FAR_BEHIND_SECONDS };
+        if self.is_limited() || self.overdue() < threshold {
+            return None;
+        }
+        let is_served = self.delivered_at.is_some_and(|at| (self.at - at).num_seconds() < IDLE_SECONDS);
+        let (cause, remedy) = if pops_are_paused {
+            ("Pop maintenance is on, so the group receives no messages.".to_owned(), "Turn pop maintenance off.")
+        } else if self.is_paused {
+            ("The queue is paused, so the group receives no messages.".to_owned(), "Resume the queue.")
+        } else if self.is_ordered && self.retrying > 0 && (self.retrying == self.lagging || self.consumers.waiting > 0)
+        {
+            let cause = format!("A retry delay is holding back {}.", counted(self.retrying, "partition"));
+            (cause, "Fix the cause of the failures, and retry the messages from the group's page.")
+        } else if self.leases == 0 && self.consumers.waiting == 0 && !is_served {
+            ("No consumer is waiting or holds a lease.".to_owned(), "Check that its consumers are running.")
+        } else {
+            let cause = format!("Its consumers now hold {}.", counted(self.leases, "lease"));
+            (cause, "Check whether its handlers are slow or failing, or add consumers.")
+        };
+        let is_critical = self.has_consumed && self.overdue() >= FAR_BEHIND_SECONDS;
+        let age = if self.overdue() >= FAR_BEHIND_SECONDS { "five minutes" } else { "a minute" };
+        let found =
+            format!("The group is more than {age} behind, with {}. {cause}", counted(self.lag, "pending message"));
+        let problem = self.problem(Kind::GroupLagging, if is_critical { "is far behind" } else { "is lagging" });
+        Some(Problem { is_critical, since: Some(self.overdue_since()), ..problem.explained(found, remedy) })
+    }
+
+    fn forgotten_pause(&self) -> Option<Problem> {
+        (self.overdue() >= BEHIND_SECONDS).then(|| {
+            let found = format!("The group is paused, and has {}.", counted(self.lag, "pending message"));
+            let problem = self.problem(Kind::GroupPaused, "is paused");
+            problem.explained(found, "To resume it, run:").with_group_command("--resume")
+        })
+    }
+
+    fn forgotten_test(&self) -> Option<Problem> {
+        ((self.at - self.overdue_since()).num_seconds() >= FAR_BEHIND_SECONDS).then(|| {
+            let found =
+                "Messages that the console's test consumer has not acknowledged count toward the queue's backlog.";
+            let problem = self.problem(Kind::TestConsumer, "").explained(found, "To remove it, run:");
+            let title = format!("The test consumer is still registered on queue {}", self.queue);
+            Problem { title, since: Some(self.overdue_since()), ..problem.with_group_command("--delete") }
+        })
+    }
+
+    fn stuck_messages(&self) -> Option<Problem> {
+        (self.stuck > 0).then(|| {
+            let (predicate, effect, unit) = if self.is_ordered {
+                ("has stuck partitions", ", and blocks the messages after it", "stuck")
+            } else {
+                ("has stuck messages", "", "or more stuck")
+            };
+            let found = format!(
+                "The same message is redelivered again and again{effect}. Its consumer may need longer than the lease \
+                 time, crash, or keep asking for a retry."
+            );
+            let problem = self.problem(Kind::StuckMessages, predicate).sized(self.stuck, unit);
+            let problem = Problem { is_critical: self.is_ordered, ..problem };
+            if self.is_sqs {
+                return problem.explained(found, "Fix the consumer, raise VisibilityTimeout, or set a RedrivePolicy.");
+            }
+            let remedy =
+                "Fix the consumer, or raise leaseTime. To dead-letter messages whose leases keep expiring, run:";
+            problem.explained(found, remedy).with_queue_command("--set maxDeliveries=5")
+        })
+    }
+
+    fn held_slots(&self) -> Option<Problem> {
+        self.stands_still().then(|| {
+            let found = format!(
+                "Hidden messages hold every slot of maxConcurrency {}, which blocks {}. An SQS message keeps its slot \
+                 until it is deleted or its visibility timeout ends.",
+                self.max_concurrency,
+                counted(self.lag - self.leased_messages, "other message")
+            );
+            let remedy = "Unless those jobs are still running, use shorter visibility timeouts, or raise the limit:";
+            let problem = self.problem(Kind::SlotsHeld, "stands still").explained(found, remedy);
+            let options = format!("--set maxConcurrency={}", self.leased_messages * 2);
+            Problem { since: self.delivered_at, ..problem.with_queue_command(&options) }
+        })
+    }
+
+    fn idle_consumers(&self) -> Option<Problem> {
+        (self.consumers.waiting > 0 && self.is_held_by_order() && self.overdue() >= IDLE_SECONDS).then(|| {
+            let found = format!(
+                "The group has {}, while {} messages are pending in {}.",
+                counted(self.consumers.waiting, "waiting consumer"),
+                self.leased_backlog,
+                counted(self.leases, "leased partition")
+            );
+            let remedy = "A partition is delivered to one consumer at a time, so push to more partitions. If the messages \
+                          need no order, run:";
+            let problem = self.problem(Kind::IdleConsumers, "has idle consumers").explained(found, remedy);
+            problem.sized(self.consumers.waiting, "waiting").with_queue_command("--set ordered=false")
+        })
+    }
+
+    /// Set if this group has not finished messages that are old enough for deletion, while another group is ahead.
+    fn held_retention(&self) -> Option<Problem> {
+        let due = self.completed_seconds?.max(self.delay_seconds.into());
+        let is_unused = self.leases == 0 && self.consumers.waiting == 0;
+        let is_late = self.lag_seconds as f64 > due + RETENTION_DELAY_SECONDS;
+        (self.is_behind_others && is_late && (is_unused || self.overdue() >= BEHIND_SECONDS)).then(|| {
+            let found = format!(
+                "The group holds back retention: it has {}, and the oldest is past completedRetentionSeconds.",
+                counted(self.lag, "unfinished message")
+            );
+            let remedy =
+                "The queue option groupExpirySeconds deletes unused groups. If this one is no longer used, run:";
+            let problem = self.problem(Kind::RetentionHeld, "holds back retention");
+            problem.explained(found, remedy).with_group_command("--delete")
+        })
+    }
+}

@@ -1,0 +1,252 @@
+//! The list of problems that the console, `regent doctor`, `regent group`, the log and the metrics show.
+//!
+//! The list is a table, so all brokers show the same one (`docs/adr/problems.md`). In each interval, one broker runs the
+//! checks that read the database, and every broker adds what only it can know. A request for the list runs the checks
+//! early, except those of large queues.
+
+mod cell;
+mod groups;
+mod kind;
+mod moves;
+mod queues;
+mod report;
+pub mod unknown_statuses;
+pub mod vacuum;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use chrono::Utc;
+
+use crate::broker::admin::maintenance::{Maintenance, Mode};
+use crate::broker::concurrency::lock_timeout::with_lock_timeout;
+use crate::broker::concurrency::result_cache::ResultCache;
+use crate::broker::error::BrokerResult;
+use crate::broker::limits::Limits;
+use crate::broker::notify::peers::Peers;
+use crate::broker::spool::Spool;
+use crate::broker::statistics::snapshots::Statistics;
+use crate::store::Store;
+pub use crate::store::inspect::groups::TEST_GROUP;
+use crate::store::problems::Source;
+use crate::store::problems::checks::Backlog;
+pub use crate::store::problems::{Problem, ProblemFilter};
+use crate::supervisor::Supervisor;
+pub use cell::database_unavailable;
+pub use kind::{Kind, group_name};
+use report::Report;
+use unknown_statuses::UnknownStatuses;
+use vacuum::VacuumWatch;
+
+#[derive(Debug)]
+pub struct Problems {
+    store: Store,
+    statistics: Statistics,
+    maintenance: Maintenance,
+    limits: Limits,
+    spool: Spool,
+    peers: Peers,
+    vacuum: VacuumWatch,
+    unknown_statuses: UnknownStatuses,
+    /// Limits the share of time that requests spend on checks.
+    requested: ResultCache<(), ()>,
+    passes: tokio::sync::Mutex<Passes>,
+    /// Set while the database is unavailable, which is the one problem that cannot be stored.
+    outage: parking_lot::Mutex<Option<Problem>>,
+}
+
+#[derive(Debug, Default)]
+struct Passes {
+    /// When the last successful pass for a request began.
+    requested_at: Option<Instant>,
+    /// Whether the list may have problems that this broker added about itself.
+    has_own: bool,
+    report: Report,
+}
+
+impl Problems {
+    pub(super) fn new(
+        store: &Store,
+        statistics: &Statistics,
+        maintenance: &Maintenance,
+        limits: &Limits,
+        spool: &Spool,
+        peers: &Peers,
+    ) -> Arc<Problems> {
+        Arc::new(Problems {
+            store: store.clone(),
+            statistics: statistics.clone(),
+            maintenance: maintenance.clone(),
+            limits: limits.clone(),
+            spool: spool.clone(),
+            peers: peers.clone(),
+            vacuum: VacuumWatch::new(store.clone()),
+            unknown_statuses: UnknownStatuses::default(),
+            requested: ResultCache::default(),
+            passes: Default::default(),
+            outage: Default::default(),
+        })
+    }
+
+    pub(super) fn work(self: &Arc<Self>, supervisor: &Supervisor) {
+        self.vacuum.work(supervisor);
+        supervisor.repeat("problems", self.statistics.interval(), self, |problems| async move {
+            let result = problems.periodic_pass().await;
+            problems.note_outage(result.is_err()).await;
+            result
+        });
+    }
+
+    pub fn vacuum(&self) -> &VacuumWatch {
+        &self.vacuum
+    }
+
+    pub fn unknown_statuses(&self) -> &UnknownStatuses {
+        &self.unknown_statuses
+    }
+
+    /// Reads the worst `per_kind` problems of each kind, critical ones first.
+    pub async fn list(&self, filter: ProblemFilter<'_>, per_kind: i64) -> BrokerResult<Vec<Problem>> {
+        let stored = self.store.problems(filter, per_kind).await?;
+        let sees_cell = matches!(filter, ProblemFilter::All | ProblemFilter::TenantAndCell(_));
+        Ok(self.outage().filter(|_| sees_cell).into_iter().chain(stored).collect())
+    }
+
+    /// Lists something that happened once, for at most a day. Recording it again for no time ends it.
+    pub async fn record(&self, problem: Problem, listed_for: Duration) -> BrokerResult<()> {
+        Ok(self.store.save_problems(&[], &[(Source::Event(listed_for), problem)]).await?)
+    }
+
+    /// Runs the checks unless they ran recently. Returns false if their results did not arrive within `wait_max`.
+    pub async fn freshen(self: &Arc<Self>, wait_max: Duration) -> bool {
+        let problems = self.clone();
+        let check = async move {
+            problems.check_now().await;
+            Ok(())
+        };
+        !matches!(self.requested.get_or_wait(&(), wait_max, check).await, Ok(None))
+    }
+
+    /// Makes the next request run the checks, so that an operator sees the effect of a change.
+    pub fn invalidate(&self) {
+        self.requested.invalidate();
+    }
+
+    /// Runs the checks. After a failure the stored list remains, so it can also be shown from a read-only database.
+    pub(super) async fn check_now(&self) {
+        let result = self.requested_pass().await;
+        if let Err(error) = &result {
+            tracing::debug!(%error, "could not update the list of problems");
+        }
+        self.note_outage(result.is_err()).await;
+    }
+
+    pub(super) fn outage(&self) -> Option<Problem> {
+        self.outage.lock().clone()
+    }
+
+    async fn requested_pass(&self) -> BrokerResult<()> {
+        let asked = Instant::now();
+        let mut passes = with_lock_timeout(self.passes.lock()).await?;
+        if passes.requested_at.is_some_and(|began| began >= asked) {
+            return Ok(());
+        }
+        let began = Instant::now();
+        self.vacuum.query_blockers().await?;
+        self.statistics.freshen_after(Duration::ZERO).await?;
+        self.check_database(false).await?;
+        self.check_broker(&mut passes).await?;
+        passes.report.update(&self.store).await?;
+        passes.requested_at = Some(began);
+        Ok(())
+    }
+
+    async fn periodic_pass(&self) -> BrokerResult<()> {
+        // Accept 90% of the interval as elapsed. Otherwise a slightly early call would skip a whole interval.
+        let interval_ms = self.statistics.interval().mul_f64(0.9).as_millis() as i64;
+        let is_due = self.store.begin_job_run("problems", interval_ms).await?.is_some();
+        let mut passes = with_lock_timeout(self.passes.lock()).await?;
+        // A check that keeps failing must not hide the results of the others.
+        let large = if is_due { self.check_database(true).await } else { Ok(Vec::new()) };
+        let own = self.check_broker(&mut passes).await;
+        passes.report.update(&self.store).await?;
+        drop(passes);
+        self.check_backlogs(&large?).await.and(own)
+    }
+
+    /// Runs the checks whose result is the same on every broker. Returns the large queues that the caller must check.
+    async fn check_database(&self, with_large: bool) -> BrokerResult<Vec<Backlog>> {
+        let mut problems = queues::check(&self.store).await?;
+        problems.extend(self.store.all_tenant_states().await?.iter().filter_map(moves::problem));
+        problems.extend(cell::database_errors(self.store.recent_database_errors().await?));
+        problems.extend(cell::modes(&self.maintenance));
+        self.replace(Source::Cell, problems).await?;
+        self.store.purge_problems().await?;
+        let (large, small): (Vec<Backlog>, Vec<Backlog>) =
+            self.store.take_backlogs(with_large).await?.into_iter().partition(|queue| queue.is_large);
+        self.check_backlogs(&small).await?;
+        Ok(large)
+    }
+
+    async fn check_backlogs(&self, backlogs: &[Backlog]) -> BrokerResult<()> {
+        if backlogs.is_empty() {
+            return Ok(());
+        }
+        let (mut sources, mut problems, mut with_groups) = (Vec::new(), Vec::new(), Vec::new());
+        for queue in backlogs {
+            sources.push(Source::Backlog(queue.id));
+            problems.extend(queues::without_consumers(queue).map(|problem| (Source::Backlog(queue.id), problem)));
+            with_groups.extend(queue.has_groups.then_some(queue.id));
+        }
+        for group in self.store.group_totals_of_queues(&with_groups).await? {
+            let found = group.problems(self.maintenance.is_on(Mode::Pop));
+            problems.extend(found.into_iter().map(|problem| (Source::Backlog(group.queue_id), problem)));
+        }
+        Ok(self.store.save_problems(&sources, &problems).await?)
+    }
+
+    /// Runs the checks that depend on this broker's memory, disk or connections.
+    async fn check_broker(&self, passes: &mut Passes) -> BrokerResult<()> {
+        let name = self.peers.name();
+        let mut problems = cell::spool(self.spool.stats(), name);
+        problems.extend(cell::slow_database(&self.store, name).await?);
+        problems.extend(self.limits.disk().space().and_then(cell::disk));
+        problems.extend(self.limits.full_tenants().into_iter().map(cell::full_tenant));
+        problems.extend(self.vacuum.problems());
+        problems.extend(self.unknown_statuses.problems());
+        let has_own = !problems.is_empty();
+        passes.has_own |= has_own;
+        if passes.has_own {
+            self.replace(Source::Broker(self.peers.id()), problems).await?;
+            passes.has_own = has_own;
+        }
+        Ok(())
+    }
+
+    async fn replace(&self, source: Source, problems: Vec<Problem>) -> BrokerResult<()> {
+        let problems: Vec<_> = problems.into_iter().map(|problem| (source, problem)).collect();
+        Ok(self.store.save_problems(&[source], &problems).await?)
+    }
+
+    /// A pass can fail for many reasons, so a second query decides whether the database is unavailable.
+    async fn note_outage(&self, has_failed: bool) {
+        let cause = if has_failed { self.store.unavailable_because().await } else { None };
+        report::set_gauge(Kind::DatabaseUnavailable.into_str(), true, cause.is_some().into());
+        let mut outage = self.outage.lock();
+        let since = outage.as_ref().and_then(|problem| problem.since).or_else(|| Some(Utc::now()));
+        let current = cause.map(|cause| Problem { since, of_kind: 1, ..database_unavailable(&cause) });
+        match (outage.as_ref(), current.as_ref()) {
+            (None, Some(problem)) => report::log_start(problem, "began"),
+            (Some(problem), None) => report::log_end(problem),
+            _ => {}
+        }
+        *outage = current;
+    }
+}
+
+/// How many problems a result of [`Problems::list`] leaves out.
+pub fn omitted(problems: &[Problem]) -> usize {
+    let totals: std::collections::HashMap<&str, i64> =
+        problems.iter().map(|one| (one.kind.as_str(), one.of_kind)).collect();
+    (totals.values().sum::<i64>() as usize).saturating_sub(problems.len())
+}

@@ -1,0 +1,79 @@
+//! Shows the list of problems in this broker's log and metrics.
+
+use std::collections::{HashMap, HashSet};
+
+use uuid::Uuid;
+
+use super::kind::Kind;
+use crate::broker::error::BrokerResult;
+use crate::metrics::{PROBLEM_KINDS, PROBLEMS};
+use crate::store::Store;
+use crate::store::problems::Problem;
+
+/// One pass logs at most this many new problems, and leaves the others to later passes.
+const LINES_MAX: usize = 200;
+
+/// The problems whose beginning this broker has logged.
+#[derive(Debug, Default)]
+pub(super) struct Report(HashMap<Uuid, Problem>);
+
+impl Report {
+    pub(super) async fn update(&mut self, store: &Store) -> BrokerResult<()> {
+        let keys = store.problem_keys().await?;
+        let (mut counts, mut ids, mut new) = (HashMap::<(&str, bool), u32>::new(), HashSet::new(), Vec::new());
+        for (id, kind, is_critical) in &keys {
+            *counts.entry((kind.as_str(), *is_critical)).or_default() += 1;
+            ids.insert(*id);
+            if new.len() < LINES_MAX && self.0.get(id).is_none_or(|logged| *is_critical && !logged.is_critical) {
+                new.push(*id);
+            }
+        }
+        for &kind in PROBLEM_KINDS {
+            if kind != Kind::DatabaseUnavailable.into_str() {
+                for is_critical in [false, true] {
+                    set_gauge(kind, is_critical, counts.get(&(kind, is_critical)).copied().unwrap_or(0));
+                }
+            }
+        }
+        self.0.extract_if(|id, _| !ids.contains(id)).for_each(|(_, problem)| log_end(&problem));
+        if !new.is_empty() {
+            for problem in store.problems_by_id(&new).await? {
+                log_start(&problem, if self.0.contains_key(&problem.id) { "became critical" } else { "began" });
+                self.0.insert(problem.id, problem.explained("", ""));
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn set_gauge(kind: &'static str, is_critical: bool, problems: u32) {
+    let severity = if is_critical { "critical" } else { "warning" };
+    metrics::gauge!(PROBLEMS, "kind" => kind, "severity" => severity).set(problems);
+}
+
+pub(super) fn log_start(problem: &Problem, change: &str) {
+    tracing::warn!(
+        target: "regent::problems",
+        kind = problem.kind.as_str(),
+        severity = problem.severity(),
+        tenant = problem.tenant.map(tracing::field::display),
+        queue = problem.queue.as_deref(),
+        group = problem.group.as_deref(),
+        since = problem.since.map(tracing::field::debug),
+        found = problem.found.as_str(),
+        remedy = problem.advice(),
+        "a problem {change}"
+    );
+}
+
+pub(super) fn log_end(problem: &Problem) {
+    tracing::info!(
+        target: "regent::problems",
+        kind = problem.kind.as_str(),
+        tenant = problem.tenant.map(tracing::field::display),
+        queue = problem.queue.as_deref(),
+        group = problem.group.as_deref(),
+        title = problem.title.as_str(),
+        "a problem ended"
+    );
+}

@@ -1,0 +1,155 @@
+//! Stores the list of problems, which all brokers share (`docs/adr/problems.md`).
+
+pub mod checks;
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::ids::{QueueId, TenantId};
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use checks::has_backlog;
+
+/// Something that needs an operator's attention. Its texts are stored and logged, so they must not quote a message.
+#[derive(Clone, Debug, Default, sqlx::FromRow)]
+pub struct Problem {
+    /// A hash of the kind and the subject, so that every broker derives the same id.
+    pub id: Uuid,
+    pub kind: String,
+    pub is_critical: bool,
+    /// `None` for a problem of the whole cell.
+    pub tenant: Option<Uuid>,
+    pub queue: Option<String>,
+    #[sqlx(rename = "group_name")]
+    pub group: Option<String>,
+    /// A check leaves this empty if it cannot tell. The stored problem then has the time when it was first found.
+    pub since: Option<DateTime<Utc>>,
+    pub title: String,
+    pub found: String,
+    pub remedy: String,
+    /// The shell command or SQL with which the remedy continues, or empty.
+    pub command: String,
+    /// The problem's size as a number of `unit`. It has none if `unit` is empty.
+    pub amount: i64,
+    pub unit: String,
+    /// How many problems of this kind match the filter, including those that were not read.
+    #[sqlx(default)]
+    pub of_kind: i64,
+}
+
+/// The check that found a problem. Each run of a check replaces its earlier results.
+#[derive(Clone, Copy, Debug)]
+pub enum Source {
+    Cell,
+    Backlog(QueueId),
+    Broker(Uuid),
+    /// Something that happened once, and is listed for this long, but at most for a day.
+    Event(Duration),
+}
+
+impl Source {
+    fn name(&self) -> String {
+        match self {
+            Source::Cell => "cell".to_owned(),
+            Source::Backlog(queue) => format!("backlog {}", queue.0),
+            Source::Broker(id) => format!("broker {id}"),
+            Source::Event(_) => "event".to_owned(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum ProblemFilter<'a> {
+    All,
+    Tenant(TenantId),
+    TenantAndCell(TenantId),
+    /// The problems of a queue and of its groups.
+    Queue(TenantId, &'a str),
+}
+
+/// Writes only the rows that have changed. It locks them by id, and the deletion runs last and skips locked rows, so two
+/// brokers cannot deadlock.
+const SAVE: &str = "WITH found AS MATERIALIZED ( \
+       SELECT DISTINCT ON (p.id) p.*, now() + make_interval(secs => (j ->> 'seconds')::float8) AS until \
+       FROM jsonb_array_elements($2) j, jsonb_populate_record(NULL::queen.problems, j) p), \
+     ended AS (DELETE FROM queen.problems WHERE id = ANY (ARRAY ( \
+       SELECT id FROM queen.problems WHERE source = ANY ($1) AND id NOT IN (SELECT id FROM found) FOR UPDATE SKIP LOCKED))) \
+     INSERT INTO queen.problems AS p \
+       (id, source, kind, is_critical, tenant, queue, group_name, since, expires_at, title, found, remedy, command, amount, unit) \
+     SELECT id, source, kind, is_critical, tenant, queue, group_name, least(since, now()), until, title, found, remedy, command, amount, unit \
+     FROM found f WHERE until IS NOT NULL OR (SELECT o.since <= least(f.since, now()) + interval '2 seconds' \
+         AND (o.source, o.is_critical, o.title, o.found, o.remedy, o.command, o.amount) \
+           = (f.source, f.is_critical, f.title, f.found, f.remedy, f.command, f.amount) \
+       FROM queen.problems o WHERE o.id = f.id) IS NOT TRUE ORDER BY id \
+     ON CONFLICT (id) DO UPDATE SET since = least(p.since, excluded.since), \
+       (source, is_critical, group_name, expires_at, title, found, remedy, command, amount, unit) = (excluded.source, excluded.is_critical, \
+         excluded.group_name, excluded.expires_at, excluded.title, excluded.found, excluded.remedy, excluded.command, excluded.amount, excluded.unit)";
+
+/// An expiry more than a day ahead was written by a wrong clock.
+const PURGE: &str = concat!(
+    "DELETE FROM queen.problems WHERE id = ANY (ARRAY (SELECT id FROM queen.problems p \
+     WHERE expires_at NOT BETWEEN now() AND now() + interval '25 hours' \
+       OR source LIKE 'broker %' AND source NOT IN (SELECT 'broker ' || id FROM queen.brokers WHERE last_seen > now() - interval '1 minute') \
+       OR queue IS NOT NULL AND (SELECT NOT q.fenced AND (p.source NOT LIKE 'backlog %' OR p.source = 'backlog ' || q.id AND (SELECT ",
+    has_backlog!(),
+    " FROM queen.stats s WHERE s.queue_id = q.id)) FROM queen.queues q WHERE q.tenant = p.tenant AND q.name = p.queue) IS NOT TRUE \
+     FOR UPDATE SKIP LOCKED))"
+);
+
+const LIST: &str = "SELECT p.*, r.of_kind FROM ( \
+       SELECT id, count(*) OVER (PARTITION BY kind) AS of_kind, row_number() OVER (PARTITION BY kind ORDER BY is_critical DESC, since, id) AS nth \
+       FROM (SELECT * FROM queen.problems WHERE $1::uuid IS NULL AND tenant IS NOT NULL \
+             UNION ALL SELECT * FROM queen.problems WHERE tenant = $1 AND $2::text IS NULL \
+             UNION ALL SELECT * FROM queen.problems WHERE tenant = $1 AND queue = $2 \
+             UNION ALL SELECT * FROM queen.problems WHERE tenant IS NULL AND $3) p) r, \
+       LATERAL (SELECT * FROM queen.problems WHERE id = r.id OFFSET 0) p \
+     WHERE r.nth <= $4 ORDER BY p.is_critical DESC, p.kind, r.nth";
+
+impl Store {
+    /// Stores `problems`, and deletes all others that came from the sources in `replaced`.
+    pub async fn save_problems(&self, replaced: &[Source], problems: &[(Source, Problem)]) -> StoreResult<()> {
+        let rows: Value = problems.iter().map(|(source, problem)| row_of(*source, problem)).collect();
+        let replaced: Vec<String> = replaced.iter().map(Source::name).collect();
+        sqlx::query(SAVE).bind(replaced).bind(rows).execute(&self.claims).timed("problems").await.map(drop)
+    }
+
+    /// Deletes the problems that no check will visit again, because their queue, backlog or broker is gone.
+    pub async fn purge_problems(&self) -> StoreResult<()> {
+        sqlx::query(PURGE).execute(&self.claims).timed("problems").await.map(drop)
+    }
+
+    /// Reads the worst `per_kind` problems of each kind, critical ones first.
+    pub async fn problems(&self, filter: ProblemFilter<'_>, per_kind: i64) -> StoreResult<Vec<Problem>> {
+        let (tenant, queue, with_cell) = match filter {
+            ProblemFilter::All => (None, None, true),
+            ProblemFilter::Tenant(tenant) => (Some(tenant.0), None, false),
+            ProblemFilter::TenantAndCell(tenant) => (Some(tenant.0), None, true),
+            ProblemFilter::Queue(tenant, queue) => (Some(tenant.0), Some(queue), false),
+        };
+        let query = sqlx::query_as(LIST).bind(tenant).bind(queue).bind(with_cell).bind(per_kind);
+        query.fetch_all(&self.pool).timed("problems").await
+    }
+
+    /// The id and kind of every problem, and whether it is critical.
+    pub async fn problem_keys(&self) -> StoreResult<Vec<(Uuid, String, bool)>> {
+        sqlx::query_as("SELECT id, kind, is_critical FROM queen.problems").fetch_all(&self.pool).timed("problems").await
+    }
+
+    pub async fn problems_by_id(&self, ids: &[Uuid]) -> StoreResult<Vec<Problem>> {
+        let sql = "SELECT * FROM queen.problems WHERE id = ANY ($1)";
+        sqlx::query_as(sql).bind(ids).fetch_all(&self.pool).timed("problems").await
+    }
+}
+
+fn row_of(source: Source, problem: &Problem) -> Value {
+    let seconds = if let Source::Event(listed_for) = source { Some(listed_for.as_secs_f64()) } else { None };
+    json!({
+        "id": problem.id, "source": source.name(), "seconds": seconds, "kind": problem.kind, "is_critical": problem.is_critical,
+        "tenant": problem.tenant, "queue": problem.queue, "group_name": problem.group, "since": problem.since.map(|at| at.to_rfc3339()),
+        "title": problem.title, "found": problem.found, "remedy": problem.remedy, "command": problem.command,
+        "amount": problem.amount, "unit": problem.unit,
+    })
+}
