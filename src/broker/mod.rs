@@ -15,6 +15,7 @@ pub mod error;
 mod expiry;
 pub mod gauges;
 pub mod inspect;
+pub mod jobs;
 pub mod kv;
 pub mod limits;
 pub mod messages;
@@ -123,6 +124,7 @@ pub struct Broker {
     inspection: Inspection,
     log_readers: LogReaders,
     history: MessageHistory,
+    jobs: Arc<jobs::Jobs>,
     letter_jobs: LetterJobs,
     console: Console,
     problems: Arc<problems::Problems>,
@@ -324,6 +326,10 @@ impl Broker {
     pub fn group_admin(&self) -> &GroupAdmin {
         &self.group_admin
     }
+
+    pub fn jobs(&self) -> &jobs::Jobs {
+&self.jobs
+}
 
     pub fn group_list(&self) -> &GroupList {
         &self.group_list

@@ -6,6 +6,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Broker;
+use crate::broker::ack::last_errors::ErrorSealer;
+use crate::broker::jobs::Jobs;
 use crate::broker::ack::AckPipeline;
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
@@ -110,7 +112,8 @@ impl Broker {
         let retention = Retention::new(store.clone(), activity.clone(), announcer.clone(), config);
         let cache = SegmentCache::new(config.pop.segment_cache_bytes_max(), store.generation().clone());
         let releases = Arc::new(announcer.clone());
-        let ack = AckPipeline::start(store.clone(), config, memory.clone(), releases, activity.clone());
+        let sealer = ErrorSealer { queues: queues.clone(), encryption: encryption.clone() };
+        let ack = AckPipeline::start(store.clone(), config, memory.clone(), releases, activity.clone(), sealer);
         let known =
             GroupCaches { groups: groups.clone(), ready: ready.clone(), ack: ack.clone(), activity: activity.clone() };
         let name = config.server_id.clone();
@@ -311,6 +314,7 @@ impl Broker {
             subscription_default: config.pop.subscription_mode_default,
         };
         let history = MessageHistory::new(store.clone(), &config.server_id);
+let jobs = Jobs { store: store.clone(), inspection: inspection.clone(), ack: ack.clone(), encryption: encryption.clone(), memory: memory.clone(), activity: activity.clone() };
         let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
         let problems = Problems::new(&store, inspection.statistics(), &maintenance, &limits, &spool, &peers);
         let console =
@@ -441,6 +445,7 @@ impl Broker {
             inspection,
             log_readers,
             history,
+jobs: Arc::new(jobs),
             letter_jobs,
             console,
             problems,

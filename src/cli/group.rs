@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::client::{Broker, escaped};
 use super::confirm::{Confirm, DryRun};
+use super::jobs::{GroupJobs, show_jobs};
 use super::keys::text_of;
 use super::listings::show_groups;
 use super::names::{self, items};
@@ -16,7 +17,7 @@ const PARTITIONS_SHOWN: usize = 20;
 
 #[derive(Debug, Args)]
 pub struct Group {
-    /// Name of the consumer group. Without options, the command shows the group's lag, consumers and slowest partitions
+    /// Name of the consumer group. Without options, the command shows the group's lag, consumers, slowest partitions and jobs
     name: String,
     /// A second word, as in `regent group delete NAME`
     #[arg(hide = true)]
@@ -34,6 +35,8 @@ pub struct Group {
     /// Resume delivering messages to a paused group
     #[arg(long, group = "act")]
     resume: bool,
+    #[command(flatten)]
+    jobs: GroupJobs,
     #[command(flatten)]
     dry_run: DryRun,
 }
@@ -64,6 +67,10 @@ impl Group {
         if self.delete {
             return self.remove(&entries, path, broker, out).await;
         }
+        if self.jobs.has_action() {
+            return self.jobs.change(&entries, self.dry_run, broker, out).await;
+        }
+        let jobs = self.jobs.pages(&entries, broker).await;
         let (by_queue, mut partitions) = (broker.get(&path).await?, Vec::new());
         for entry in &entries {
             for mut partition in items(&by_queue[text_of(&entry["queueName"])]["partitions"]) {
@@ -72,11 +79,12 @@ impl Group {
             }
         }
         partitions.sort_by_key(|partition| std::cmp::Reverse(partition["offsetLag"].as_i64()));
-        out.print_result(&json!({"groups": entries, "partitions": partitions}), |out| {
+        out.print_result(&json!({"groups": entries, "partitions": partitions, "jobs": jobs}), |out| {
             show_groups(&entries, out)?;
             out.line("")?;
             show_consumers(&entries, out)?;
-            show_partitions(&partitions, out)
+            show_partitions(&partitions, out)?;
+show_jobs(&jobs, out)
         })
     }
 

@@ -10,6 +10,7 @@ mod dead_letters;
 mod doctor;
 mod erase;
 mod group;
+mod jobs;
 mod keys;
 mod listings;
 mod manual;
@@ -174,9 +175,12 @@ enum Task {
     Erase(erase::Erase),
     /// List consumer groups with their lag
     Groups(listings::Groups),
-    /// Show, pause, resume or delete a consumer group
-    #[command(after_help = "Examples:\n  regent group billing --pause\n  regent group billing --queue orders --delete")]
+    /// Show, pause, resume or delete a consumer group, or retry its jobs
+    #[command(after_help = "Examples:\n  regent group billing --pause\n  regent group mailer --retry --all\n  regent group mailer --dead-letter --id mail-7\n  regent group billing --queue orders --delete")]
     Group(group::Group),
+    /// Show the state of one message in each consumer group
+    #[command(after_help = "Examples:\n  regent message orders order-1001 --partition customer-42")]
+    Message(jobs::Message),
     /// Show consumer lag, worst first
     #[command(after_help = "Examples:\n  regent lag --max 5m || echo 'a consumer group is more than 5 minutes behind'")]
     Lag(listings::Lag),
@@ -336,6 +340,7 @@ async fn execute(line: CommandLine) -> Result<(), Failure> {
         Task::Queue(queue) => queue.run(&broker()?, &mut out).await,
         Task::Erase(erase) => erase.run(&broker()?, &mut out).await,
         Task::Groups(groups) => groups.run(&broker()?, &mut out).await,
+        Task::Message(message) => message.run(&broker()?, &mut out).await,
         Task::Group(group) => group.run(&broker()?, &mut out).await,
         Task::Lag(lag) => lag.run(&broker()?, &mut out).await,
         Task::Seek(seek) => seek.run(&broker()?, &mut out).await,

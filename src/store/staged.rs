@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueName, TenantId};
+use crate::store::ack::last_errors::LastError;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 use crate::store::{Generation, Store};
@@ -115,7 +116,7 @@ impl StagedPoll {
 }
 
 /// An ack that an application has committed from SQL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StagedAck {
     pub partition: PartitionId,
     pub group: GroupId,
@@ -129,6 +130,8 @@ pub struct StagedAck {
     pub keeps_lease: bool,
     /// The number of messages that the ack completed.
     pub completed: u64,
+    /// The error of a nack on an encrypted queue, which the broker must encrypt and store.
+    pub error: Option<LastError>,
 }
 
 /// Builds a query for the rows of `$table` that were committed after an earlier snapshot was taken. `$1` lists the
@@ -187,7 +190,7 @@ const TAKE_ACKS: &str = concat!(
     new_rows!("queen.staged_acks", "m.ctid AS place"),
     " LIMIT $3) \
      DELETE FROM queen.staged_acks a USING found f WHERE a.ctid = f.place \
-     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.keeps_lease, a.completed"
+     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.keeps_lease, a.completed, a.last_error"
 );
 
 /// The dedicated connection that polls for pushes, acks and timer changes made from SQL.
@@ -411,6 +414,7 @@ fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {
         redelivers: row.try_get("comes_again")?,
         keeps_lease: row.try_get("keeps_lease")?,
         completed: row.try_get::<i64, _>("completed")?.unsigned_abs(),
+error: row.try_get::<Option<&[u8]>, _>("last_error")?.and_then(LastError::unpack),
     })
 }
 

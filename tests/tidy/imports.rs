@@ -18,7 +18,7 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "src/broker",
         "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged pop kv timers streams
-         transaction retention clock transfer admin inspect problems console acks admission cycles erasure expiry gauges sqs start background",
+         transaction retention clock transfer admin inspect jobs problems console acks admission cycles erasure expiry gauges sqs start background",
     ),
     (
         "src/http",

@@ -51,7 +51,7 @@ pub struct AckItem {
     /// The hash of the message's `transactionId`. It is `None` for an empty id, which matches no message.
     pub transaction: Option<TransactionHash>,
     pub status: AckStatus,
-    /// The client's error text, which is stored if the message becomes a dead letter. It is never an empty string.
+    /// The client's error text, which is stored as the last error or with the dead letter. It is never an empty string.
     pub reason: Option<Box<str>>,
     /// The redelivery delay that the client requested with `delayMs`.
     pub delay: Option<AckDelay>,

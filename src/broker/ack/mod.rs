@@ -17,6 +17,7 @@ pub mod coverage;
 mod fast;
 pub mod fusion;
 pub mod item;
+pub mod last_errors;
 pub mod meter;
 mod pace;
 pub mod pacing;
@@ -112,6 +113,7 @@ impl AckPipeline {
         memory: Memory,
         listener: Arc<dyn ReleaseListener>,
         activity: Arc<Activity>,
+ sealer: last_errors::ErrorSealer,
     ) -> AckPipeline {
         let (ack, checkout_timeout) = (&config.fusion, config.postgres.checkout_timeout());
         let meter = Arc::new(AckMeter::new());
@@ -120,7 +122,7 @@ impl AckPipeline {
             (ack.ack_registry && !ack.ack_serial).then(|| start_registry(ack, &flusher, &listener, &meter)).flatten();
         let statements = Arc::new(Statements::new(&store, &memory, config));
         let search = Search::new(store.clone(), statements.clone(), memory);
-        let settler = Settler::new(statements.clone(), search.clone(), checkout_timeout, LOOKUP_TIMEOUT);
+        let settler = Settler::new(statements.clone(), search.clone(), sealer, checkout_timeout, LOOKUP_TIMEOUT);
         let inner = Inner {
             store,
             statements,
@@ -246,6 +248,10 @@ impl AckPipeline {
     /// cursor. Call this after COMMIT.
     pub fn settled(&self, partition: PartitionId, change: Change) {
         self.inner.announce(partition, change);
+    }
+
+    pub(in crate::broker) fn sealer(&self) -> &last_errors::ErrorSealer {
+        &self.inner.settler.sealer
     }
 
     /// Counts messages that were finished without an ack request.

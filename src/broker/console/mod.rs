@@ -6,6 +6,7 @@
 
 pub mod doctor;
 mod groups;
+mod jobs;
 mod messages;
 pub mod new_letters;
 pub mod trends;
@@ -26,6 +27,7 @@ use crate::broker::inspect::messages::MessageFilter;
 use crate::broker::inspect::search::Search;
 use crate::broker::inspect::{Inspection, Overview, QueueFilter, QueueSummary};
 use crate::broker::problems::Problems;
+use crate::broker::jobs::{JobPage, JobRange};
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
@@ -76,6 +78,7 @@ struct Caches {
     tallies: ResultCache<(Tallied, TenantId, String), Arc<[Tally]>>,
     stream_queries: ResultCache<(TenantId, String), Arc<[QuerySummary]>>,
     messages: ResultCache<MessageFilter, Arc<MessageList>>,
+    jobs: ResultCache<(QueueName, JobRange), Arc<JobPage>>,
     searches: ResultCache<Search, Arc<MessageList>>,
     previews: ResultCache<Seek, Option<SeekPreview>>,
     summaries: ResultCache<QueueName, Option<QueueSummary>>,

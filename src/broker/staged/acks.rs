@@ -9,6 +9,8 @@ use uuid::Uuid;
 
 use super::letters::StagedLetters;
 use super::{PollState, StagedWork};
+use crate::broker::ack::last_errors::seal_all;
+use crate::store::ack::last_errors::ErrorWrite;
 use crate::broker::ack::outcome::Change;
 use crate::broker::ack::pacing::Progress;
 use crate::broker::error::BrokerResult;
@@ -35,6 +37,9 @@ impl StagedWork {
             any |= !acks.is_empty();
             if any {
                 metrics::counter!(names::STAGED_ACKS).increment(acks.len() as u64);
+            }
+            if let Err(error) = self.store_errors(&acks).await {
+                tracing::warn!(%error, "could not store the last errors from queen.ack");
             }
             for ack in &acks {
                 has_dead_letters |= ack.redelivers && ack.completed > 0;
@@ -73,6 +78,21 @@ impl StagedWork {
         // The application's transaction has renewed the lease itself (`queen.renew_acked_lease`).
         for ack in acks.iter().filter(|ack| ack.lease_id.is_paced()) {
             self.pacing.record(ack.lease_id, &progress(ack));
+        }
+        Ok(())
+    }
+
+    /// Encrypts and stores the errors of nacks on encrypted queues.
+    async fn store_errors(&self, acks: &[StagedAck]) -> BrokerResult<()> {
+        let mut writes = Vec::new();
+        for ack in acks {
+            let (partition, group, replaces) = (ack.partition, ack.group, Some(ack.lease_id));
+            writes.extend(ack.error.clone().map(|error| ErrorWrite { partition, group, error, replaces }));
+        }
+        if !writes.is_empty() {
+            let queues = self.store.queues_encrypting_errors(&writes).await?;
+            seal_all(&self.encryption, &queues, &mut writes);
+            self.store.write_errors(&writes).await?;
         }
         Ok(())
     }

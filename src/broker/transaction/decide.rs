@@ -5,11 +5,14 @@
 //! client lists any. Dead-lettering a message that retention has deleted rejects the whole request, because the
 //! response format cannot report a partial success.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::bundle::{AckPart, Job, PushPart, Refusal, StoredAt, Verdict};
-use crate::broker::ack::outcome::{Change, change_of, policy_of, position_of, resolved, write_of};
+use crate::broker::ack::last_errors::seal_all;
+use crate::broker::messages::encryption::Encryption;
+use crate::store::ack::last_errors::{ErrorWrite, LastError};
+use crate::broker::ack::outcome::{Change, change_of, last_error_of, policy_of, position_of, resolved, write_of};
 use crate::broker::ack::resolve::decision::{self, AckStatus, Effect, Location, ResolvedItem};
 use crate::broker::ack::resolve::resolver::{Resolver, Window};
 use crate::broker::ack::resolve::search;
@@ -30,6 +33,8 @@ pub struct Decider<'a> {
     /// The transaction id hashes of the messages that this batch has pushed so far, in offset order. They let an ack in
     /// the same batch find its message, so they are kept only for partitions that the batch acks.
     runs: HashMap<PartitionId, Vec<HashRow>>,
+    /// The unencrypted last errors that the accepted requests leave on cursors.
+    errors: BTreeMap<(PartitionId, GroupId), LastError>,
 }
 
 #[derive(Debug)]
@@ -78,7 +83,7 @@ impl<'a> Decider<'a> {
     /// Creates a decider. `append` must already have locked the partitions and checked all pushed messages for
     /// duplicates.
     pub fn new(append: Append<'a>) -> Decider<'a> {
-        Decider { append, cursors: HashMap::new(), runs: HashMap::new() }
+        Decider { append, cursors: HashMap::new(), runs: HashMap::new(), errors: BTreeMap::new() }
     }
 
     pub fn tx(&mut self) -> &mut AppendTx {
@@ -279,10 +284,27 @@ impl<'a> Decider<'a> {
         for (part, effect) in job.acks.iter().zip(effects) {
             let cursor = self.cursors.get_mut(&part.partition).and_then(|groups| groups.get_mut(&part.group));
             if let Some(Cursor::Found(found)) = cursor {
+                if let Some(error) = last_error_of(&effect.effect, &effect.items, &part.items) {
+                    self.errors.insert((part.partition, effect.group), error);
+                } else if effect.effect.cursor(found.row.committed) > found.row.committed {
+                    self.errors.remove(&(part.partition, effect.group));
+                }
                 found.take(&effect.effect);
             }
         }
         placed
+    }
+
+    /// Stores the last errors, if there are any. Call this after moving the cursors, which clears their errors.
+    pub async fn write_errors(&mut self, encryption: &Encryption) -> StoreResult<()> {
+        if self.errors.is_empty() {
+            return Ok(());
+        }
+        let write = |((partition, group), error)| ErrorWrite { partition, group, error, replaces: None };
+        let mut writes: Vec<ErrorWrite> = std::mem::take(&mut self.errors).into_iter().map(write).collect();
+        let queues = Box::pin(self.tx().queues_encrypting_errors(&writes)).await?;
+        seal_all(encryption, &queues, &mut writes);
+        Box::pin(self.tx().write_errors(&writes)).await
     }
 
     /// Returns the cursor updates to write, and the lease changes to announce after the commit.

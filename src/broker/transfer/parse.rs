@@ -197,7 +197,8 @@ impl<'a> Parser<'a> {
         let (mut json, mut count) = (String::new(), 0);
         while let Some(line) = self.next_line(&|line| type_of(line) == Some(kind.name)) {
             json.push(if count == 0 { '[' } else { ',' });
-            if kind.has_payload() {
+            let names_payload = || line.contains(r#""payload":"#) || line.contains(r#""payloadBase64":"#);
+            if kind.has_payload() && (!kind.has_last_error() || names_payload()) {
                 json.push_str(&self.with_stored_payload(kind, line)?);
             } else {
                 json.push_str(decode::<&RawValue>(line)?.get());

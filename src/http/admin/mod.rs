@@ -6,6 +6,7 @@ pub mod compaction;
 pub mod dead_letters;
 pub mod erasure;
 pub mod groups;
+pub mod jobs;
 pub mod letter_jobs;
 pub mod limits;
 pub mod maintenance;

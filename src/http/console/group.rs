@@ -8,6 +8,8 @@ use serde_json::json;
 use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
+use super::group_jobs;
+use crate::broker::jobs::JobState;
 use super::page::{Page, not_found};
 use super::problems::{self, group_name, state_of};
 use super::queue::partition_table;
@@ -30,6 +32,7 @@ pub const ROUTES: &[Route] = &[
     route!(get "/console/group" ReadOnly Tenant "Show a consumer group" => show).page(),
     route!(post "/console/seek" ReadWrite Tenant "Seek a consumer group" => seek).page(),
     route!(post "/console/switch-group" ReadWrite Tenant "Pause or resume a consumer group" => switch).page(),
+    route!(post "/console/change-jobs" ReadWrite Tenant "Retry or dead-letter jobs" => change_jobs).page(),
 ];
 
 const PARTITIONS_MAX: i64 = 50;
@@ -56,6 +59,9 @@ struct Selection {
     at: String,
     zone: i64,
     offset: Option<i64>,
+    /// Where the lists of retrying and of running jobs start.
+    retrying: Option<String>,
+    running: Option<String>,
 }
 
 impl Selection {
@@ -69,6 +75,8 @@ impl Selection {
             partition: name("partition")?,
             goal: name("to")?,
             at: name("at")?,
+retrying: query.text("retrying").map(str::to_owned),
+running: query.text("running").map(str::to_owned),
             offset: query.integer("offset").unwrap_or_default().filter(|offset| *offset >= 0),
             zone: query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440),
         };
@@ -159,6 +167,13 @@ pub async fn switch(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     page(&state, &visitor, &selection, notice).await
 }
 
+pub async fn change_jobs(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
+    let form = submitted(&body)?;
+    let selection = Selection::read(&form)?;
+    let notice = group_jobs::apply(&state, &visitor, &form).await?;
+    page(&state, &visitor, &selection, notice).await
+}
+
 fn goal(to: SeekTo) -> Markup {
     match to {
         SeekTo::End => html! { "the end" },
@@ -182,6 +197,11 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let subject = Subject { queue: name.to_owned(), group: Some(group.to_owned()) };
     let trend = Trend::read(state, visitor, Some(subject), &selection.range).await?;
     let notes = problems::notes(state, visitor, name, Some(group)).await?;
+    let (retrying, running) = tokio::join!(
+        group_jobs::section(state, visitor, &queue, group, JobState::Retrying, selection.retrying.as_deref()),
+        group_jobs::section(state, visitor, &queue, group, JobState::Running, selection.running.as_deref()),
+    );
+    let (retrying, running) = (retrying?, running?);
     let body = html! {
         (notice)
         dl.facts #facts data-live {
@@ -196,6 +216,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         }
         (notes)
         (trend.charts())
+        (retrying)
+        (running)
         form.split #selection data-state method="get" action="group" {
             input type="hidden" name="queue" value=(name);
             input type="hidden" name="name" value=(group);

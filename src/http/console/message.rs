@@ -15,12 +15,12 @@ use super::messages::state_of;
 use super::page::{Page, not_found};
 use super::problems::{TEST_GROUP, group_name};
 use super::text::{State as Health, bytes, count, counted, curl, duration, escaped, link, time};
-use super::{erasure, payload};
+use super::{erasure, group_jobs, payload};
 use crate::broker::admin::dead_letters::{Destination, LetterSelector, ReplayError};
 use crate::broker::console::GroupFailure;
 use crate::broker::erasure::Extent;
 use crate::broker::inspect::history::{EventKind, MessageEvent};
-use crate::broker::inspect::messages::{ListedMessage, MessageDetail, PartitionCursor};
+use crate::broker::inspect::messages::{ListedMessage, MessageDetail, MessageStatus, PartitionCursor};
 use crate::broker::inspect::traces::TraceRow;
 use crate::broker::messages::headers;
 use crate::http::error::{ApiError, ApiResult};
@@ -28,7 +28,8 @@ use crate::http::request::body::CommandBody;
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
-use crate::ids::Offset;
+use crate::broker::jobs::JobState;
+use crate::ids::{DEFAULT_PARTITION, Offset};
 use copy::push_copy;
 
 pub const ROUTES: &[Route] = &[
@@ -66,7 +67,16 @@ impl Selection {
 }
 
 pub async fn show(state: AppState, visitor: Visitor, RawQuery(raw): RawQuery) -> PageResult {
-    page(&state, &visitor, &Selection::read(raw.as_deref())?, html! {}).await
+    let (mut selection, query) = (Selection::read(raw.as_deref())?, Query::parse(raw.as_deref())?);
+    // Together with a queue, the partition is given by its name.
+    if let Some(queue) = query.name("queue")? {
+        let name = query.name("partition")?.unwrap_or(DEFAULT_PARTITION);
+        let Some(id) = state.broker()?.jobs().partition_id(visitor.caller.queue(queue), name).await? else {
+            return not_found(&state, &visitor, Tab::Messages, &format!("Partition {name} of queue {queue} not found")).await;
+        };
+        selection.partition = id;
+    }
+    page(&state, &visitor, &selection, html! {}).await
 }
 
 fn submitted_selection(body: &[u8]) -> ApiResult<Selection> {
@@ -130,6 +140,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let MessageDetail { message, dead, held, queue } = detail;
     let events = broker.history().of(&message).await?;
     let failures = if dead.is_some() { broker.console().failures(&message).await? } else { Vec::new() };
+    let jobs = broker.jobs().of_message(&queue, &message).await?;
     let traces = match selection.partition.parse() {
         Ok(partition) => broker.inspection().traces_of(tenant, partition, &selection.id).await?,
         Err(_) => Vec::new(),
@@ -139,7 +150,12 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let stored_headers = frame.and_then(|frame| frame.headers.as_deref());
     let only_group = stored_headers.and_then(headers::only_group);
     let place = &message.place;
-    let (health, status_text) = state_of(message.status);
+    let is_retrying = message.status == MessageStatus::Pending && jobs.iter().any(|job| job.row.state == JobState::Retrying);
+    let (health, status_text) = if is_retrying { (Health::Warn, "waiting for a retry") } else { state_of(message.status) };
+    let job_of = |group: &str| {
+        let job = jobs.iter().find(|job| job.row.group_name == group);
+        job.map(|job| group_jobs::details(visitor, &place.queue_name, job))
+    };
     let value: Option<&RawValue> =
         data.filter(|_| visitor.rights.sees_payloads).and_then(|data| serde_json::from_slice(data).ok());
     let view = |shape: &str, name: &str, is_now: bool| {
@@ -161,7 +177,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
                     @if let Some((retries, reason)) = &dead { (dead_letter_section(selection, visitor, *retries, reason, &message)) }
-                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, queue.options.ordered, only_group.as_deref(), &events, &failures)) }
+                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, queue.options.ordered, only_group.as_deref(), &events, &failures, job_of(&cursor.group))) }
                     @if message.cursors.iter().any(|cursor| cursor.has_finished(message.offset)) {
                         p.more { "A group moves past a message by completing it, skipping it or giving it up. A failure is shown until its dead letter is replayed or deleted." }
                     }
@@ -256,6 +272,7 @@ fn group_section(
     only_group: Option<&str>,
     events: &[MessageEvent],
     failures: &[GroupFailure],
+    job: Option<Markup>,
 ) -> Markup {
     let events = || events.iter().filter(|event| event.group_name == cursor.group);
     let failure = failures.iter().find(|failure| failure.group_name == cursor.group);
@@ -287,7 +304,7 @@ fn group_section(
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();
             (Health::Warn, html! { "is processing this message; the lease expires in " (duration(left)) })
         }
-        _ if message.offset <= cursor.delivered => (Health::Warn, html! { "will receive this message again" }),
+        _ if job.is_some() || message.offset <= cursor.delivered => (Health::Warn, html! { "will receive this message again" }),
         _ if !is_ordered => (Health::Unknown, html! { "has not received this message yet" }),
         _ if before == 0 => (Health::Unknown, html! { "will receive this message next" }),
         _ => (Health::Unknown, html! { "has " (counted(before, "message")) " to consume before this one" }),
@@ -299,6 +316,7 @@ fn group_section(
                 h3 class={ "state " (health.into_str()) } { a href=(address) { (group_name(&cursor.group)) } } " "
                 span.dim { (what) }
             }
+            @if let Some(job) = job { (job) }
             ol { @for event in events() { (event_row(event)) } }
         }
     }

@@ -68,6 +68,15 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
             label { input type="checkbox" name="follow" value="1" checked[!field("follow").is_empty()]; " Follow new messages" }
             noscript { button { "Search" } }
         }
+        details.switches #lookup {
+            summary { "Look up one message by its transaction id" }
+            form.acts method="get" action="message" data-leaves {
+                input type="text" name="queue" value=(field("queue")) placeholder="Queue" aria-label="Queue of the message" required;
+                input type="text" name="partition" value=(field("partition")) placeholder="Default partition" aria-label="Partition of the message";
+                input type="text" name="id" placeholder="Transaction id" aria-label="Transaction id" required;
+                button { "Look up" }
+            }
+        }
         section.table.first {
             table {
                 thead { tr { th { "Pushed at" } th.fill { "Message" } th.r2 { "Queue/partition" } th.r3 { "Status" } th.n.r3 { "Size" } } }

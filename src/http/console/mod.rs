@@ -19,6 +19,7 @@ mod forms;
 mod frame;
 mod graph;
 pub mod group;
+mod group_jobs;
 pub mod groups;
 mod history;
 mod jobs;

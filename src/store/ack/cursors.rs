@@ -14,6 +14,7 @@ use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
 use super::advances::OnLocked;
+use super::last_errors::LastError;
 use super::letters::{FiledLetter, bind_letters};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::Store;
@@ -190,6 +191,7 @@ pub struct Settlement {
     pub guard: Guard,
     pub write: CursorWrite,
     pub letter: Option<FiledLetter>,
+    pub error: Option<LastError>,
 }
 
 /// If a cursor has no lease, an ack's first query searches this many messages for the acked transaction ids.
@@ -287,7 +289,8 @@ impl Store {
     /// Use [`OnLocked::Wait`] only for a single cursor. Without it, the cursors of a moving tenant are skipped too.
     pub async fn settle(&self, rows: &[Arc<Settlement>], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
         let letters: Vec<&FiledLetter> = rows.iter().filter_map(|row| row.letter.as_ref()).collect();
-        let mut query = sqlx::query(settle_sql(on_locked == OnLocked::Wait, !letters.is_empty()))
+        let has_failures = !letters.is_empty() || rows.iter().any(|row| row.error.is_some());
+        let mut query = sqlx::query(settle_sql(on_locked == OnLocked::Wait, has_failures))
             .bind(rows.iter().map(|row| row.guard.partition.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.group.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.committed.0).collect::<Vec<_>>())
@@ -299,9 +302,10 @@ impl Store {
             .bind(rows.iter().map(|row| row.write.retry_count).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.write.release).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.write.not_before.seconds()).collect::<Vec<_>>());
-        if !letters.is_empty() {
+        if has_failures {
             let ids: Vec<_> = rows.iter().map(|row| row.letter.as_ref().map(|filed| filed.letter.id)).collect();
-            query = bind_letters(query.bind(ids), &letters);
+            let errors: Vec<_> = rows.iter().map(|row| row.error.as_ref().map(LastError::pack)).collect();
+query = bind_letters(query.bind(ids), &letters).bind(errors);
         }
         let settled = query.fetch_all(&self.pool).timed("ack").await?;
         let settled = by_ordinal(settled, rows.len(), |_| Ok(())).during("ack")?;

@@ -4,4 +4,5 @@
 pub mod advances;
 pub mod cursors;
 pub mod extensions;
+pub mod last_errors;
 pub mod letters;

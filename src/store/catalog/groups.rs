@@ -140,7 +140,7 @@ impl Store {
                  AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
                  AND (c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()) \
                ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED) \
-             UPDATE queen.log_consumers c SET committed = e.last_offset, batch_retry_count = 0, \
+             UPDATE queen.log_consumers c SET committed = e.last_offset, batch_retry_count = 0, last_error = NULL, \
                total_consumed = ",
             consumed!(),
             ", worker_id = NULL, batch_end = NULL, \

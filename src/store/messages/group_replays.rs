@@ -74,6 +74,7 @@ macro_rules! skip_sql {
                  THEN c.expired_ends || c.batch_end ELSE c.expired_ends END, \
                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, \
                lease_acquired_at = CASE WHEN c.not_before IS NOT NULL THEN c.lease_acquired_at END, \
+               last_error = CASE WHEN queen.error_offset(c.last_error) > h.last THEN c.last_error END, \
                attempts = NULL, attempt_start = NULL, attempt_end = NULL \
              FROM held h WHERE c.ctid = ANY (ARRAY[h.place]) RETURNING h.queue_id"
         )

@@ -87,6 +87,9 @@ const OF_QUEUE: Field = ("queue", "q.name", "text");
 const OF_PARTITION: Field = ("partition", "p.name", "text");
 const PAYLOAD: (&str, &str) = ("payload", "r.payload");
 const ENCRYPTED: (&str, &str) = ("is_encrypted", "r.encrypted");
+/// The last error of a cursor or delivery travels as the record's payload, so that it is encrypted and decrypted like one.
+const LAST_ERROR: (&str, &str) = ("queen.error_body(t.last_error)", "coalesce(get_byte(t.last_error, 8) = 1, false)");
+pub(super) const ERROR_OFFSET: Field = ("errorOffset", "queen.error_offset(t.last_error)", "bigint");
 const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 
 /// SQL that adds (`"+"`) or subtracts (`"-"`) the last 40 bits of the import's id `$1` in the last 60 bits of a UUID.
@@ -263,7 +266,9 @@ static CURSOR: Kind = Kind {
         ("notBefore", "t.not_before", TIME),
         ("delayedAt", "CASE WHEN t.lease_acquired_at <= t.not_before THEN t.lease_acquired_at END", TIME),
         ("handedOut", "t.handed_out", "bigint"),
+ ERROR_OFFSET,
     ],
+ payload: Some(LAST_ERROR),
     keys: 3,
     spread: 2,
     // Checksums of cursors are usually the slowest to compute, because each partition costs an index lookup.
@@ -271,9 +276,10 @@ static CURSOR: Kind = Kind {
     rows: Some(
         "LATERAL (SELECT * FROM ( \
            SELECT ctid, q.group_names ->> group_id::text AS name, committed, coalesce(total_consumed, committed + 1) AS consumed, \
-             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out, lease_acquired_at \
+             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out, lease_acquired_at, \
+             CASE WHEN queen.error_offset(last_error) > committed THEN last_error END AS last_error \
            FROM queen.log_consumers WHERE partition_id = p.id \
-           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
+           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
              SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot, snapshot_origin) AS exact \
              FROM queen.consumer_groups g \
              WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
@@ -288,25 +294,26 @@ static CURSOR: Kind = Kind {
     // Reject huge offsets and counters. Brokers increment them in statements that serve several tenants, so an
     // overflow would fail the statement for all of those tenants.
     valid: "r.committed BETWEEN -1 AND 1e15 AND coalesce(r.\"handedOut\" BETWEEN r.committed AND 1e15, true) \
-         AND greatest(r.retries, r.attempts, 0) < 2e9 \
+         AND greatest(r.retries, r.attempts, 0) < 2e9 AND coalesce(octet_length(r.payload), 0) <= 4096 \
          AND greatest(abs(r.consumed), abs(r.\"attemptStart\"), abs(r.\"attemptEnd\"), 0) < 1e15",
     write: Some(concat!(
         ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, CASE WHEN \"handedOut\" IS NOT NULL THEN timestamptz '-infinity' END AS next_due, \
            CASE WHEN \"delayedAt\" <= \"notBefore\" THEN \"delayedAt\" END AS delayed_at, \
+           queen.pack_error(\"errorOffset\", encrypted, payload) AS last_error, \
            (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
            FROM placed r), \
          changed AS (UPDATE queen.log_consumers c SET committed = r.committed, total_consumed = nullif(r.consumed, r.committed + 1), \
            batch_retry_count = r.retries, attempts = r.attempts, attempt_start = r.\"attemptStart\", attempt_end = r.\"attemptEnd\", \
-           handed_out = r.\"handedOut\", next_due = r.next_due, lease_acquired_at = r.delayed_at, \
+           handed_out = r.\"handedOut\", next_due = r.next_due, lease_acquired_at = r.delayed_at, last_error = r.last_error, \
            expired_ends = r.\"expiredLeaseEnds\", not_before = r.\"notBefore\" FROM cursors r WHERE c.ctid = r.place), \
          fresh AS MATERIALIZED (SELECT * FROM cursors WHERE place IS NULL), \
          inserted AS (",
         insert_cursors!(
             "fresh",
             "handed_out, next_due, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before, \
-             lease_acquired_at",
+             lease_acquired_at, last_error",
             "\"handedOut\", next_due, committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
-             \"expiredLeaseEnds\", \"notBefore\", delayed_at"
+             \"expiredLeaseEnds\", \"notBefore\", delayed_at, last_error"
         ),
         ") SELECT FROM cursors"
     )),
@@ -432,6 +439,11 @@ impl Kind {
 
     pub fn has_payload(&self) -> bool {
         self.payload.is_some()
+    }
+
+    /// Whether the payload is a last error, which most records lack.
+    pub fn has_last_error(&self) -> bool {
+        self.payload == Some(LAST_ERROR)
     }
 
     /// Whether a tenant move compares records of this type by checksum, to copy only those that differ.

@@ -47,7 +47,7 @@ impl Settler {
         }
         let filed = letter.is_some();
         let effect = Effect::GiveUp { at, prefix: row.committed, filed };
-        let written = self.write(&settlement_of(row.guard(partition), &row, &effect, letter)).await?;
+        let written = self.write(&settlement_of(row.guard(partition), &row, &effect, letter, None)).await?;
         if written != Written::Raced {
             announce(change_of(&row, &effect));
         }

@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::item::{AckError, AckItemResult, Acked};
+use super::last_errors::ErrorSealer;
+use crate::store::ack::last_errors::LastError;
 use super::plan::{Call, ItemGroup};
 use super::statements::Statements;
 use crate::broker::concurrency::keyed_semaphore::{KeyedPermit, KeyedSemaphore};
@@ -46,6 +48,7 @@ pub struct Settler {
     cursor_locks: KeyedSemaphore<(PartitionId, u64)>,
     waiting: WaitingAcks,
     search: Search,
+    pub(super) sealer: ErrorSealer,
     checkout_timeout: Duration,
     lookup_timeout: Duration,
 }
@@ -82,11 +85,12 @@ impl Settler {
     pub fn new(
         statements: Arc<Statements>,
         search: Search,
+        sealer: ErrorSealer,
         checkout_timeout: Duration,
         lookup_timeout: Duration,
     ) -> Settler {
         let (cursor_locks, waiting) = (KeyedSemaphore::new(1), WaitingAcks::default());
-        Settler { statements, cursor_locks, waiting, search, checkout_timeout, lookup_timeout }
+        Settler { statements, cursor_locks, waiting, search, sealer, checkout_timeout, lookup_timeout }
     }
 
     /// Applies a request's acks for one partition and lease, and calls `announce` immediately after the commit.
@@ -190,10 +194,10 @@ impl Settler {
 }
 
 /// Returns the write for `effect`, which was decided on `row`. `guard` has the values that are stored.
-fn settlement_of(guard: Guard, row: &CursorRow, effect: &Effect, letter: Option<NewDeadLetter>) -> Arc<Settlement> {
+fn settlement_of(guard: Guard, row: &CursorRow, effect: &Effect, letter: Option<NewDeadLetter>, error: Option<LastError>) -> Arc<Settlement> {
     let write = write_of(effect, row);
     let filed = |letter| FiledLetter { partition: guard.partition, retry_count: write.letter_retry_count, letter };
-    Arc::new(Settlement { guard, write, letter: letter.map(filed) })
+    Arc::new(Settlement { guard, write, letter: letter.map(filed), error })
 }
 
 fn results_of(

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::backoff;
-use super::decision::{Effect, Position, ResolvedItem, RetryPolicy};
+use super::decision::{AckStatus, Effect, Location, Position, ResolvedItem, RetryPolicy};
 use super::resolver::Resolver;
+use crate::broker::ack::last_errors;
+use crate::store::ack::last_errors::LastError;
 use crate::broker::ack::item::{AckItem, Release};
 use crate::broker::messages::segment::Frames;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
@@ -99,6 +101,17 @@ pub fn change_of(row: &CursorRow, effect: &Effect) -> Change {
         }
     };
     Change { group: row.group, holder: row.lease.map(|lease| lease.lease_id), release }
+}
+
+/// Returns the unencrypted error to store if `effect` redelivers a message. A nack without a text keeps the earlier
+/// error, unless it must record that the failed message is not the next one.
+pub fn last_error_of(effect: &Effect, resolved: &[ResolvedItem], items: &[AckItem]) -> Option<LastError> {
+    let Effect::Redeliver { to, at, .. } = *effect else { return None };
+    let text = resolved.iter().zip(items).find_map(|(found, item)| match (found.status, found.location) {
+        (AckStatus::Signal(_), Location::Span { first, .. }) if first == at => item.reason.as_deref(),
+        _ => None,
+    });
+    (text.is_some() || at > to.next()).then(|| last_errors::plain(at, text))
 }
 
 /// Builds the dead letter for the message at offset `at`, which must be in the segment of `source`.

@@ -11,7 +11,7 @@ use dashmap::DashMap;
 use tokio::sync::oneshot;
 
 use super::decision::{Effect, dead_letter_reason, decide};
-use super::outcome::{Change, change_of, policy_of, position_of, resolved};
+use super::outcome::{Change, change_of, last_error_of, policy_of, position_of, resolved};
 use super::resolver::{Resolver, Window};
 use super::search::scan;
 use super::{Settler, Written, error_of, settlement_of};
@@ -256,7 +256,14 @@ impl Settler {
                 decided.effect = decided.effect.without_message();
             }
         }
-        self.write(&settlement_of(guard, &decided.row, &decided.effect, letter)).await
+        let mut error = None;
+        if matches!(decided.effect, Effect::Redeliver { .. }) {
+            let items = resolved(ack.items.iter(), &decided.slots, &decided.resolver);
+            if let Some(plain) = last_error_of(&decided.effect, &items, &ack.items) {
+                error = Some(self.sealer.stored(decided.row.queue, plain).await);
+            }
+        }
+        self.write(&settlement_of(guard, &decided.row, &decided.effect, letter, error)).await
     }
 }
 

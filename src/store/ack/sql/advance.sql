@@ -7,7 +7,7 @@
 --   $6 partition_ctids text[]     $7 cursor_ctids text[]       (hints, may be NULL)
 UPDATE queen.log_consumers c
 SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - c.committed), batch_retry_count = 0,
-  batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, not_before = NULL,
+  batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, not_before = NULL, last_error = NULL,
   -- The time of an `autoAck` pop is kept, and shown as the partition's last activity.
   lease_acquired_at = CASE WHEN u.is_auto_ack THEN c.lease_acquired_at END,
   attempts = CASE WHEN c.attempt_end > c.batch_end THEN c.attempts END,

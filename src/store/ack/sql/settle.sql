@@ -7,11 +7,17 @@
 --   The new values:   $8 committed bigint[], $9 retry_counts int[], $10 release_lease boolean[],
 --                     $11 retry_delay_seconds float8[] (NULL keeps the current delay, and 0 clears it)
 --   If `has_letters`: $12 dead_letter_ids uuid[] (one per cursor, may be NULL), and the inserted columns in
---                     $13, $14, $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28
+--                     $13, $14, $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28,
+--                     $29 last_errors bytea[] (one per cursor, may be NULL)
 WITH settled AS (
   UPDATE queen.log_consumers c
   SET committed = u.new_committed, total_consumed = c.total_consumed + (u.new_committed - c.committed),
     batch_retry_count = u.new_retry_count,
+    last_error = CASE
+  \if :has_letters
+      WHEN ($29::bytea[])[u.ord] IS NOT NULL THEN queen.unless_removed(u.partition_id, ($29::bytea[])[u.ord])
+  \endif
+      WHEN u.new_committed = c.committed THEN c.last_error END,
     attempts = CASE WHEN c.attempt_end > u.new_committed THEN c.attempts END,
     attempt_start = CASE WHEN c.attempt_end > u.new_committed THEN c.attempt_start END,
     attempt_end = CASE WHEN c.attempt_end > u.new_committed THEN c.attempt_end END,

@@ -115,6 +115,10 @@ BEGIN
     dead_letters := 0;
     released := '{}';
 
+    -- An older broker leaves the last error behind when it moves a cursor.
+    UPDATE queen.log_consumers SET last_error = NULL WHERE ctid = ANY (ARRAY (
+        SELECT ctid FROM queen.log_consumers WHERE partition_id = p.id AND queen.error_offset(last_error) <= least(committed, last)
+        FOR NO KEY UPDATE SKIP LOCKED));
     -- A locked cursor is left for a later step, because an application that calls queen.ack can hold it for long.
     FOR c IN SELECT ctid, * FROM queen.log_consumers WHERE partition_id = p.id AND committed < last LOOP
         PERFORM FROM queen.log_consumers WHERE ctid = c.ctid FOR NO KEY UPDATE SKIP LOCKED;
@@ -122,7 +126,7 @@ BEGIN
             UPDATE queen.log_consumers SET committed = last,
                 total_consumed = coalesce(total_consumed, committed + 1) + CASE WHEN handed_out > committed THEN least(handed_out, last) - committed ELSE 0 END,
                 batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, not_before = NULL,
-                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL,
+                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, last_error = NULL,
                 handed_out = CASE WHEN handed_out > last THEN handed_out END, handed_at = CASE WHEN handed_out > last THEN handed_at END,
                 next_due = CASE WHEN handed_out > last THEN next_due END
             WHERE ctid = c.ctid;

@@ -25,6 +25,12 @@ BEGIN
         RETURNING group_id)
     SELECT ARRAY (SELECT * FROM reset UNION SELECT * FROM finished) INTO released;
 
+    UPDATE queen.log_consumers SET last_error = NULL WHERE partition_id = part AND queen.error_offset(last_error) = target;
+    UPDATE queen.deliveries SET last_error = NULL WHERE ctid = ANY (ARRAY (
+        SELECT (SELECT ctid FROM queen.deliveries WHERE partition_id = part AND group_id = c.group_id AND log_offset = target
+                  AND last_error IS NOT NULL LIMIT 1)
+        FROM queen.log_consumers c WHERE c.partition_id = part));
+
     INSERT INTO queen.group_replays (partition_id, log_offset, group_name, leased_to, lease_ids)
     SELECT part, target, '', array_agg(group_id), array_agg(worker_id) FROM queen.log_consumers
     WHERE partition_id = part AND target BETWEEN committed + 1 AND batch_end AND lease_expires_at > now()

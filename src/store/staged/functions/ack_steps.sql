@@ -90,6 +90,10 @@ BEGIN
                  WHEN status = 'failed' AND policy.retry_delay > 0 THEN clock_timestamp()
                      + queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.batch_retry_count)
                  ELSE held.not_before END);
+        IF reason <> '' OR skips_messages THEN
+            PERFORM queen.keep_error(partition_key, held.group_id, target, lease_id::uuid, reason,
+                                     (SELECT q.encryption_enabled FROM queen.queues q WHERE q.id = policy.queue_id));
+        END IF;
     ELSE
         IF status = 'dlq' OR policy.dead_letters THEN
             PERFORM queen.check_disk();
@@ -143,6 +147,7 @@ BEGIN
         lease_expires_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_expires_at END,
         lease_acquired_at = CASE WHEN move_cursor.not_before IS NOT NULL THEN clock_timestamp()
                                  WHEN NOT move_cursor.is_over THEN c.lease_acquired_at END,
+        last_error = CASE WHEN target = c.committed THEN c.last_error END,
         not_before = move_cursor.not_before
     WHERE c.ctid = previous.place;
 END $$;

@@ -109,6 +109,9 @@ BEGIN
     END IF;
     INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed, keeps_lease)
     VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int, keep_lease);
+    IF due IS NOT NULL AND error <> '' THEN
+        PERFORM queen.keep_error(held.partition_id, held.group_id, held.log_offset, lease, error, policy.encryption_enabled);
+    END IF;
     PERFORM queen.ring();
     RETURN is_last OR status <> 'completed' AND NOT keep_lease;
 END $$;

@@ -99,7 +99,7 @@ BEGIN
     UPDATE queen.log_consumers SET committed = finished, total_consumed = total_consumed + (finished - committed), next_due = due,
         handed_out = nullif(delivered, finished), handed_at = served_at, due_marks = CASE WHEN due <= clock_timestamp() THEN due_marks END,
         worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
-        attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL
+        attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, last_error = NULL
     WHERE ctid = address;
     RETURN due;
 END $$;

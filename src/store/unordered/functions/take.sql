@@ -181,10 +181,10 @@ RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     last_adopted constant bigint := least(visit.attempt_end, visit.last_offset, delivered + 10000);
 BEGIN
-    INSERT INTO queen.deliveries (partition_id, group_id, log_offset, started_at, due_at, receives, failures)
+    INSERT INTO queen.deliveries (partition_id, group_id, log_offset, started_at, due_at, receives, failures, last_error)
     SELECT partition, reader, o, visit.at, greatest(visit.at, CASE WHEN o = c.committed + 1 THEN c.not_before END),
            coalesce(c.attempts, 1) - queen.is_auto_ack_lease(c.worker_id)::int,
-           CASE WHEN o = c.committed + 1 THEN c.batch_retry_count ELSE 0 END
+           CASE WHEN o = c.committed + 1 THEN c.batch_retry_count ELSE 0 END, CASE WHEN o = queen.error_offset(c.last_error) THEN c.last_error END
     FROM queen.log_consumers c, generate_series(delivered + 1, last_adopted) o WHERE c.ctid = visit.address;
     RETURN last_adopted;
 END $$;

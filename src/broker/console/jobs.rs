@@ -1,0 +1,20 @@
+//! Caches the lists of a consumer group's jobs, which scan the queue's partitions.
+
+use std::sync::Arc;
+
+use super::{Console, QUERY_WAIT};
+use crate::broker::catalog::queues::Queue;
+use crate::broker::error::BrokerResult;
+use crate::broker::jobs::{JobPage, JobRange, Jobs};
+
+const JOBS_MAX: usize = 20;
+
+impl Console {
+    pub async fn job_page(&self, jobs: &Jobs, queue: &Queue, range: JobRange) -> BrokerResult<Option<Arc<JobPage>>> {
+        // The name keeps tenants apart if a failover gives the queue's id to another queue.
+        let key = (queue.qualified_name().to_owned(), range.clone());
+        let (jobs, queue) = (jobs.clone(), queue.clone());
+        let find = async move { Ok(Arc::new(jobs.list(&queue, &range, JOBS_MAX).await?.0)) };
+        self.caches.jobs.get_or_refresh(&key, QUERY_WAIT, find).await
+    }
+}

@@ -1,0 +1,147 @@
+//! Retries jobs immediately, or makes dead letters of them. Each short transaction changes a few jobs, and leaves out
+//! those that a consumer has finished or leased since they were read.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use super::{Job, JobRange, JobRow, JobState, Jobs};
+use crate::broker::ack::Release;
+use crate::broker::ack::outcome::Change;
+use crate::broker::catalog::queues::Queue;
+use crate::broker::concurrency::memory::Purpose;
+use crate::broker::error::BrokerResult;
+use crate::broker::statistics::totals::Count;
+use crate::ids::LeaseId;
+use crate::store::ack::letters::FiledLetter;
+use crate::store::admin::jobs::{CHANGES_MAX, JobOutcome};
+
+const PAGE_JOBS: usize = 1_000;
+/// Ending a lease makes its jobs on later pages pending, so that they are no longer selected.
+const PAGE_RUNNING_JOBS: usize = 10_000;
+const ROW_BYTES: usize = 2 << 10;
+/// A transaction takes no further dead letter above this size.
+const LETTER_BYTES_MAX: usize = 256 << 10;
+/// A request starts no further transaction after this time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const DEFAULT_REASON: &str = "Dead-lettered by an operator";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobAction {
+    Retry,
+    DeadLetter,
+}
+
+#[derive(Debug, Default)]
+pub struct ActionReport {
+    pub changed: i64,
+    pub skipped: i64,
+    /// Why the last of the skipped jobs was not changed.
+    pub skip_reason: Option<&'static str>,
+    /// False if the time ran out before all jobs were visited.
+    pub is_complete: bool,
+}
+
+impl ActionReport {
+    fn add(&mut self, outcome: JobOutcome) {
+        let reason = match outcome {
+            JobOutcome::Done => {
+                self.changed += 1;
+                return;
+            }
+            JobOutcome::Gone => "the message was finished or delivered again meanwhile",
+            JobOutcome::Locked => "another transaction is acknowledging the message; try again",
+            JobOutcome::Behind => {
+                "the queue is ordered, and earlier messages of the partition must be acknowledged or dead-lettered first"
+            }
+        };
+        self.skipped += 1;
+        self.skip_reason = Some(reason);
+    }
+}
+
+impl Jobs {
+    /// Applies the action to each job of the range once. If this is cancelled, waiting pops may not be woken.
+    pub async fn apply(&self, queue: &Queue, mut range: JobRange, action: JobAction) -> BrokerResult<ActionReport> {
+        let (deadline, mut report) = (Instant::now() + REQUEST_TIMEOUT, ActionReport::default());
+        let limit = match range.states.as_slice() {
+            _ if range.to == Some(range.from.1) => 1,
+            [JobState::Running] => PAGE_RUNNING_JOBS,
+            _ => PAGE_JOBS,
+        };
+        let _held = self.memory.take(Purpose::Request, limit * ROW_BYTES + 3 * LETTER_BYTES_MAX).await?;
+        loop {
+            let permit = self.inspection.scan_permit().await?;
+            let mut rows = self.store.group_jobs(&range, limit + 1).await?;
+            drop(permit);
+            let next = rows.get(limit).map(|row| (row.partition_name.clone(), row.offset.0));
+            rows.truncate(limit);
+            rows.sort_unstable_by_key(|row| (row.partition, row.offset));
+            let mut rows = rows.into_iter();
+            while !rows.as_slice().is_empty() {
+                if Instant::now() > deadline {
+                    return Ok(report);
+                }
+                self.apply_to_first(queue, &mut rows, action, &mut report).await?;
+            }
+            let Some(next) = next else { return Ok(ActionReport { is_complete: true, ..report }) };
+            range.from = next;
+        }
+    }
+
+    /// Takes as many jobs from `rows` as fit into one transaction.
+    async fn apply_to_first(
+        &self,
+        queue: &Queue,
+        rows: &mut std::vec::IntoIter<JobRow>,
+        action: JobAction,
+        report: &mut ActionReport,
+    ) -> BrokerResult<()> {
+        // The segment's reservation also covers a last letter that exceeds the size limit.
+        let (mut changes, mut segment, mut bytes) = (Vec::new(), None, 0);
+        while changes.len() < CHANGES_MAX && bytes < LETTER_BYTES_MAX {
+            let Some(row) = rows.next() else { break };
+            if action == JobAction::Retry {
+                // Due jobs need no write, so a request that is repeated after a timeout gets further.
+                if row.is_due { report.add(JobOutcome::Done) } else { changes.push((row, None)) }
+                continue;
+            }
+            let Job { row, last_error } = self.job(queue, row);
+            let reason = last_error.as_deref().unwrap_or(DEFAULT_REASON);
+            let Some(letter) = self.read_message(&row, reason, &mut segment).await? else {
+                report.add(JobOutcome::Gone);
+                continue;
+            };
+            bytes += letter.payload.len() + letter.headers.as_ref().map_or(0, String::len);
+            // A dead letter's retry count omits its last attempt.
+            let retry_count = (row.failures - i32::from(row.lease_id.is_none())).max(0);
+            let filed = FiledLetter { partition: row.partition, retry_count, letter };
+            changes.push((row, Some(filed)));
+        }
+        if changes.is_empty() { Ok(()) } else { self.commit(queue, &changes, report).await }
+    }
+
+    async fn commit(
+        &self,
+        queue: &Queue,
+        changes: &[(JobRow, Option<FiledLetter>)],
+        report: &mut ActionReport,
+    ) -> BrokerResult<()> {
+        let written = self.store.change_jobs(changes).await;
+        // A failed write may have committed, so its cursors are announced too.
+        let mut cursors: HashSet<_> = changes.iter().map(|(job, _)| ((job.partition, job.group), job.lease_id)).collect();
+        let mut letters = 0;
+        for ((job, letter), changed) in changes.iter().zip(written.iter().flatten()) {
+            cursors.extend(changed.cursors().map(|cursor| (cursor, job.lease_id)));
+            letters += u64::from(letter.is_some() && changed.outcome == JobOutcome::Done);
+            report.add(changed.outcome);
+        }
+        for ((partition, group), lease) in cursors {
+            self.ack.settled(partition, Change { group, holder: lease.map(LeaseId), release: Some(Release::Redeliver) });
+        }
+        metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
+        self.activity.count(Count::DeadLetters, letters);
+        self.activity.touched(queue.id);
+        written?;
+        Ok(())
+    }
+}

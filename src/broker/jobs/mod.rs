@@ -1,0 +1,151 @@
+//! Shows an operator the *jobs* of a consumer group: the messages that are running or wait for a retry. `actions.rs`
+//! retries and dead-letters them, and `lookup.rs` tells the state of one message in every group.
+
+pub mod actions;
+pub mod lookup;
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+
+use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::{AckPipeline, last_errors};
+use crate::broker::catalog::queues::Queue;
+use crate::broker::concurrency::memory::{Held, Memory, Purpose};
+use crate::broker::error::BrokerResult;
+use crate::broker::inspect::Inspection;
+use crate::broker::messages::encryption::Encryption;
+use crate::broker::statistics::counters::Activity;
+use crate::ids::{PartitionId, QueueName};
+use crate::store::Store;
+pub use crate::store::admin::jobs::{JobRange, JobRow, JobState};
+use crate::store::dead_letters::{LetterSource, NewDeadLetter};
+
+/// The memory for one listed job with the longest names and error, and for its part of the response.
+const LISTED_BYTES: usize = 16 << 10;
+
+/// Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Jobs {
+    pub(super) store: Store,
+    pub(super) inspection: Inspection,
+    pub(super) ack: AckPipeline,
+    pub(super) encryption: Encryption,
+    pub(super) memory: Memory,
+    pub(super) activity: Arc<Activity>,
+}
+
+/// Selects jobs of one consumer group.
+#[derive(Clone, Copy, Debug)]
+pub struct JobFilter<'a> {
+    pub group: &'a str,
+    /// Without a state, running and retrying jobs are selected, or with `offset` any delivered message.
+    pub state: Option<JobState>,
+    pub partition: Option<&'a str>,
+    /// Selects one message of `partition`.
+    pub offset: Option<i64>,
+}
+
+impl JobFilter<'_> {
+    pub fn range(&self, queue: &Queue) -> JobRange {
+        let states = match (self.state, self.offset) {
+            (Some(state), _) => vec![state],
+            (None, None) => vec![JobState::Running, JobState::Retrying],
+            (None, Some(_)) => vec![JobState::Running, JobState::Retrying, JobState::Pending],
+        };
+        let from = (self.partition.unwrap_or_default().to_owned(), self.offset.unwrap_or(0));
+        let to = self.partition.map(|_| self.offset.unwrap_or(i64::MAX));
+        JobRange { queue: queue.id, group: Some(self.group.to_owned()), states, from, to }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Job {
+    pub row: JobRow,
+    pub last_error: Option<String>,
+}
+
+impl Job {
+    pub fn lease_expires_at(&self) -> Option<DateTime<Utc>> {
+        self.row.due_at.filter(|_| self.row.state == JobState::Running)
+    }
+
+    /// When a job that is not running can be delivered again. It is the current time if the job is due.
+    pub fn next_attempt_at(&self) -> Option<DateTime<Utc>> {
+        self.row.due_at.max(Some(Utc::now())).filter(|_| self.row.state != JobState::Running)
+    }
+}
+
+#[derive(Debug)]
+pub struct JobPage {
+    /// The jobs with their transaction ids.
+    pub jobs: Vec<(String, Job)>,
+    /// The number of jobs on this and all later pages.
+    pub total: i64,
+    /// The partition and offset at which the next page starts.
+    pub next: Option<(String, i64)>,
+}
+
+/// The segment that was read last, which often holds the next job too.
+type LastSegment = Option<(PartitionId, LetterSource, Held)>;
+
+impl Jobs {
+    /// Returns the queue if it exists and has this consumer group.
+    pub async fn queue_of(&self, queue: QueueName<&str>, group: &str) -> BrokerResult<Option<Queue>> {
+        let Some(queue) = self.inspection.find(queue).await? else { return Ok(None) };
+        let group = self.store.find_group(queue.id, group).await?;
+        Ok(group.map(|_| queue))
+    }
+
+    pub async fn count(&self, range: &JobRange) -> BrokerResult<i64> {
+        let _permit = self.inspection.scan_permit().await?;
+        Ok(self.store.count_group_jobs(range).await?)
+    }
+
+    /// Returns the first `limit` jobs of the range, and the memory reservation for a response with them.
+    pub async fn list(&self, queue: &Queue, range: &JobRange, limit: usize) -> BrokerResult<(JobPage, Held)> {
+        let _permit = self.inspection.scan_permit().await?;
+        let held = self.memory.take(Purpose::Request, limit * LISTED_BYTES).await?;
+        let mut rows = self.store.group_jobs(range, limit + 1).await?;
+        let next = rows.get(limit).map(|row| (row.partition_name.clone(), row.offset.0));
+        let total = if next.is_some() { self.store.count_group_jobs(range).await? } else { 0 };
+        let total = total.max(rows.len() as i64);
+        rows.truncate(limit);
+        let (mut jobs, mut segment) = (Vec::new(), None);
+        for row in rows {
+            if let Some(message) = self.read_message(&row, "", &mut segment).await? {
+                jobs.push((message.transaction_id, self.job(queue, row)));
+            }
+        }
+        Ok((JobPage { jobs, total, next }, held))
+    }
+
+    fn job(&self, queue: &Queue, row: JobRow) -> Job {
+        let stored = row.last_error();
+        let last_error = stored.and_then(|error| last_errors::text_of(&self.encryption, queue.qualified_name(), &error));
+        Job { row, last_error }
+    }
+
+    /// Reads a job's message in the form of a dead letter. Returns `None` if retention has deleted it.
+    async fn read_message(
+        &self,
+        job: &JobRow,
+        reason: &str,
+        last: &mut LastSegment,
+    ) -> BrokerResult<Option<NewDeadLetter>> {
+        let extract = |source: LetterSource| letter_of(source, job.partition, job.offset, &job.group_name, reason);
+        if let Some((partition, source, _)) = last.as_ref()
+            && *partition == job.partition
+            && let Ok(letter) = extract(source.clone())
+        {
+            return Ok(Some(letter));
+        }
+        *last = None;
+        let Some((source, held)) = self.ack.statements().letter_source(job.partition, job.offset).await?? else {
+            return Ok(None);
+        };
+        let letter = extract(source.clone())?;
+        *last = Some((job.partition, source, held));
+        Ok(Some(letter))
+    }
+}

@@ -1,0 +1,189 @@
+//! The jobs of `regent group`, which are the messages that are running or wait for a retry, and `regent message`.
+
+use chrono::{DateTime, Utc};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use serde_json::{Value, json};
+
+use super::client::{Broker, escaped, query};
+use super::confirm::{Confirm, DryRun};
+use super::keys::text_of;
+use super::names::{self, items, queue_path};
+use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
+use crate::ids::DEFAULT_PARTITION;
+
+/// The rows of one table. `--json` prints a whole page of the API.
+const JOBS_SHOWN: usize = 20;
+const ERROR_CHARS_SHOWN: usize = 80;
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("job_action").requires("job_selection").conflicts_with("act")))]
+#[command(group(ArgGroup::new("job_selection").requires("job_action")))]
+pub struct GroupJobs {
+    /// Retry the jobs of --id or --all now. A running job loses its lease
+    #[arg(long, group = "job_action")]
+    retry: bool,
+    /// Make dead letters of the jobs of --id or --all
+    #[arg(long, group = "job_action")]
+    dead_letter: bool,
+    /// Select the job with this transaction id, from --partition or else from the default partition
+    #[arg(long, group = "job_selection", value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    id: Option<String>,
+    /// Select all jobs that wait for a retry
+    #[arg(long, group = "job_selection")]
+    all: bool,
+    /// Select running jobs instead
+    #[arg(long, requires = "job_action")]
+    running: bool,
+    /// List or select only the jobs of this partition
+    #[arg(long, short, conflicts_with = "act", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    partition: Option<String>,
+}
+
+/// Returns the path of the jobs of an entry in the list of consumer groups.
+fn jobs_path(entry: &Value) -> String {
+    let (group, queue) = (escaped(&text_of(&entry["name"])), escaped(&text_of(&entry["queueName"])));
+    format!("/api/v1/consumer-groups/{group}/queues/{queue}/jobs")
+}
+
+impl GroupJobs {
+    pub fn has_action(&self) -> bool {
+        self.retry || self.dead_letter
+    }
+
+    /// Returns the first page of each queue and state that has jobs. A failure does not hide the rest of the report.
+    pub async fn pages(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
+        let mut pages = Vec::new();
+        for entry in entries {
+            for state in ["retrying", "running"] {
+                let filter = query(&[("state", Some(state)), ("partition", self.partition.as_deref())]);
+                match broker.get(&format!("{}{filter}", jobs_path(entry))).await {
+                    Ok(page) if page["total"] == 0 => {}
+                    Ok(page) => pages.push(json!({
+                        "queueName": entry["queueName"], "state": state, "total": page["total"], "jobs": page["jobs"],
+                    })),
+                    // An older broker lacks the route.
+                    Err(failure) if failure.is_not_found() => {}
+                    Err(failure) => note(&format!("Could not list the {state} jobs: {failure}")),
+                }
+            }
+        }
+        pages
+    }
+
+    pub async fn change(&self, entries: &[Value], dry_run: DryRun, broker: &Broker, out: &mut Out) -> CliResult {
+        let [entry] = entries else {
+            return Err(Failure::Usage("The group consumes from several queues; choose one with --queue.".to_owned()));
+        };
+        let (verb, done) =
+            if self.retry { ("retry", "will be retried now") } else { ("dead-letter", "went to the dead letters") };
+        let path = format!("{}/{verb}", jobs_path(entry));
+        let mut body = json!({
+            "partition": self.partition, "transactionId": self.id, "all": self.all,
+            "state": self.running.then_some("running"), "dryRun": true,
+        });
+        let jobs = |number: &Value| counted(number.as_u64().unwrap_or(0), "job");
+        let preview = broker.post(&path, &body).await.map_err(|failure| with_hint(failure, self.partition.as_deref()))?;
+        let (group, queue) = (text_of(&entry["name"]), text_of(&entry["queueName"]));
+        let action = format!("{verb} {} of consumer group {group} on queue {queue}", jobs(&preview["jobs"]));
+        let confirm = if self.all && (self.dead_letter || self.running) { Confirm::Always } else { Confirm::Never };
+        if !dry_run.allows(out, confirm, &action, preview)? {
+            return Ok(());
+        }
+        body["dryRun"] = false.into();
+        let result = broker.post(&path, &body).await?;
+        out.print_result(&result, |out| out.line(format!("{} {done}.", jobs(&result["jobs"]))))?;
+        if let Some(reason) = result["skipReason"].as_str() {
+            note(&format!("Skipped {}: {reason}.", jobs(&result["skipped"])));
+        }
+        if result["complete"] == false {
+            return Err(Failure::Failed("The time ran out. Run the command again for the remaining jobs.".to_owned()));
+        }
+        Ok(())
+    }
+}
+
+fn with_hint(failure: Failure, partition: Option<&str>) -> Failure {
+    if failure.is_not_found() && partition.is_none() {
+        return failure.and("If the message is not in the default partition, pass --partition.");
+    }
+    failure
+}
+
+fn time_until(at: &Value) -> String {
+    let Some(at) = at.as_str().and_then(|text| text.parse::<DateTime<Utc>>().ok()) else { return String::new() };
+    let seconds = (at - Utc::now()).num_seconds();
+    if seconds > 0 { format!("in {}", duration(&json!(seconds))) } else { "now".to_owned() }
+}
+
+/// Prints the result of [`GroupJobs::pages`].
+pub fn show_jobs(pages: &[Value], out: &mut Out) -> CliResult {
+    for page in pages {
+        let (title, head, field) = if page["state"] == "running" {
+            ("Running", "lease expires", "leaseExpiresAt")
+        } else {
+            ("Waiting for a retry", "next attempt", "nextAttemptAt")
+        };
+        let jobs = items(&page["jobs"]);
+        let part = if jobs.len() > JOBS_SHOWN { format!(", of which these are the first {JOBS_SHOWN}") } else { String::new() };
+        out.line("")?;
+        out.line(format!("{title} on {}: {}{part}", text_of(&page["queueName"]), count(&page["total"])))?;
+        let mut table = Table::new(&["partition", "transaction id", "attempts>", head, "last error"]);
+        for job in jobs.iter().take(JOBS_SHOWN) {
+            let error = job["lastError"].as_str().unwrap_or_default();
+            let start: String = error.chars().take(ERROR_CHARS_SHOWN).collect();
+            table.row([
+                text_of(&job["partition"]),
+                text_of(&job["transactionId"]),
+                count(&job["attempts"]),
+                time_until(&job[field]),
+                if start.len() < error.len() { format!("{start}…") } else { start },
+            ]);
+        }
+        table.print(out, "")?;
+    }
+    Ok(())
+}
+
+#[derive(Debug, Args)]
+pub struct Message {
+    /// Name of the queue
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    queue: String,
+    /// Transaction id of the message
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    id: String,
+    /// Partition of the message, if it is not the default partition
+    #[arg(long, short, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    partition: Option<String>,
+}
+
+impl Message {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
+        let partition = self.partition.as_deref().unwrap_or(DEFAULT_PARTITION);
+        let path = format!("{}/partitions/{}/messages/{}", queue_path(&self.queue)?, escaped(partition), escaped(&self.id));
+        let found = match broker.get(&path).await {
+            Err(failure) if failure.is_not_found() => {
+                let failure = with_hint(failure, self.partition.as_deref());
+                return Err(names::missing_queue(broker, &self.queue).await.map_or(failure, Failure::Failed));
+            }
+            found => found?,
+        };
+        out.print_result(&found, |out| {
+            let (id, at, offset) = (shell_word(&self.id), text_of(&found["createdAt"]), count(&found["offset"]));
+            out.line(format!("Message {id} was pushed at {at}, and has offset {offset} in partition {partition}."))?;
+            out.line("")?;
+            let mut table = Table::new(&["group", "state", "attempts>", "next attempt", "last error"]);
+            for group in items(&found["groups"]) {
+                table.row([
+                    text_of(&group["consumerGroup"]),
+                    text_of(&group["state"]).replace('_', " "),
+                    count(&group["attempts"]),
+                    time_until(&group["nextAttemptAt"]),
+                    group["lastError"].as_str().unwrap_or_default().to_owned(),
+                ]);
+            }
+            table.print(out, "No consumer group reads this message.")
+        })
+    }
+}

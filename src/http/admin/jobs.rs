@@ -1,0 +1,296 @@
+//! Routes that list, retry and dead-letter a group's jobs, and look up a message. See `docs/protocol/jobs.md`.
+
+use axum::extract::Path;
+use axum::http::StatusCode;
+use uuid::Uuid;
+
+use crate::broker::jobs::actions::{ActionReport, JobAction};
+use crate::broker::jobs::lookup::GroupState;
+use crate::broker::jobs::{Job, JobFilter, JobState};
+use crate::http::error::{ApiError, ApiResult, envelope};
+use crate::http::request::audited::nothing_done;
+use crate::http::request::body::CommandBody;
+use crate::http::request::caller::Caller;
+use crate::http::request::extract::{Query, check_name, object};
+use crate::http::request::response_memory::reserved_json;
+use crate::http::routes::parameters::{Kind, Parameter};
+use crate::http::routes::{ABSENT, ResponseSpec, Route, route};
+use crate::http::schema::Schema;
+use crate::http::schema::models::{Described, Time, encode, models, reply};
+use crate::http::state::AppState;
+use crate::ids::DEFAULT_PARTITION;
+
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/consumer-groups/{group}/queues/{queue}/jobs" ReadOnly Tenant "List the messages that are running or wait for a retry" => list)
+        .query(&[LISTING])
+        .returns(GroupJobList::SCHEMA)
+        .responses(&[ABSENT]),
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/jobs/retry" ReadWrite Tenant "Retry a group's jobs now" => retry)
+        .deletes()
+        .audited()
+        .body(GroupJobSelection::SCHEMA)
+        .returns(GroupJobsChanged::SCHEMA)
+        .responses(&[ABSENT, UNCHANGED]),
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/jobs/dead-letter" ReadWrite Tenant "Make dead letters of a group's jobs" => dead_letter)
+        .deletes()
+        .audited()
+        .body(GroupJobSelection::SCHEMA)
+        .returns(GroupJobsChanged::SCHEMA)
+        .responses(&[ABSENT, UNCHANGED]),
+    route!(get "/api/v1/resources/queues/{queue}/partitions/{partition}/messages/{transaction}" ReadOnly Tenant "Get the state of a message in each consumer group" => look_up)
+        .returns(MessageStates::SCHEMA)
+        .responses(&[ABSENT]),
+];
+
+const LIMIT_DEFAULT: i64 = 100;
+const LIMIT_MAX: i64 = 500;
+const LISTING: &[Parameter] = &[
+    Parameter::new("state", Kind::OneOf(&["running", "retrying"]), "Only jobs in this state"),
+    Parameter::new("partition", Kind::Text, "Only jobs of the partition with this name"),
+    Parameter::new("limit", Kind::Count, "Page size; default 100, at most 500"),
+    Parameter::new("from", Kind::Text, "The field `next` of the previous page"),
+];
+const UNCHANGED: ResponseSpec = ResponseSpec::new("409", "The state of the named message does not allow the change");
+const NO_GROUP: &str = "Queue or consumer group not found";
+pub const NO_JOB: &str = "the message is neither running nor waiting for a retry in this consumer group";
+
+models! {
+    Deserialize, "camelCase";
+
+    /// The jobs to change. Give one of `transactionId`, `offset` and `all`.
+    #[serde(deny_unknown_fields)]
+    struct GroupJobSelection {
+        /// The partition's name. For a single message, the default is `Default`.
+        #[serde(default)]
+        partition: Option<String>,
+        #[serde(default)]
+        transaction_id: Option<String>,
+        #[serde(default)]
+        offset: Option<i64>,
+        #[serde(default)]
+        all: bool,
+        /// Only jobs that are `running` or `retrying`. With `all`, the default is `retrying`.
+        #[serde(default)]
+        state: Option<String>,
+        /// Only count the selected jobs.
+        #[serde(default)]
+        dry_run: bool,
+    }
+}
+
+models! {
+    Serialize, "camelCase";
+
+    /// How far a consumer group has got with a message.
+    struct DeliveryProgress<'a> {
+        state: &'a str = Schema::Words(&["pending", "running", "retrying", "completed", "dead_letter"]),
+        /// Deliveries so far. Null once the message is finished.
+        attempts: Option<i32>,
+        /// Failures that have counted against `retryLimit`. Null once the message is completed.
+        failures: Option<i32>,
+        /// The start of the last error that a consumer reported.
+        last_error: Option<&'a str>,
+        lease_expires_at: Option<Time>,
+        /// The current time if the message is due.
+        next_attempt_at: Option<Time>,
+    }
+
+    /// A message that is running or waits for a retry.
+    struct GroupJob<'a> {
+        partition: &'a str,
+        offset: i64,
+        transaction_id: &'a str,
+        #[serde(flatten)]
+        progress: DeliveryProgress<'a>,
+    }
+
+    /// A page of jobs, sorted by partition name and offset.
+    struct GroupJobList<'a> {
+        jobs: Vec<GroupJob<'a>>,
+        /// Number of jobs on this and all later pages.
+        total: i64,
+        next: Option<String>,
+    }
+
+    /// The result of retrying or dead-lettering jobs.
+    struct GroupJobsChanged<'a> {
+        dry_run: bool,
+        /// Number of changed jobs, or with `dryRun` of selected jobs.
+        jobs: i64,
+        skipped: i64,
+        /// Why the last of the skipped jobs was not changed.
+        skip_reason: Option<&'a str>,
+        /// False if the time ran out. Repeat the request to continue.
+        complete: bool,
+    }
+
+    /// The state of a message in one consumer group.
+    struct MessageGroupState<'a> {
+        consumer_group: &'a str,
+        #[serde(flatten)]
+        progress: DeliveryProgress<'a>,
+    }
+
+    /// A message, and its state in each consumer group.
+    struct MessageStates<'a> {
+        queue: &'a str,
+        partition: &'a str,
+        partition_id: Uuid,
+        transaction_id: &'a str,
+        offset: i64,
+        created_at: Time,
+        groups: Vec<MessageGroupState<'a>>,
+    }
+}
+
+fn progress_of(job: &Job) -> DeliveryProgress<'_> {
+    DeliveryProgress {
+        state: job.row.state.into_str(),
+        attempts: Some(job.row.attempts),
+        failures: Some(job.row.failures),
+        last_error: job.last_error.as_deref(),
+        lease_expires_at: job.lease_expires_at().map(Time::millis),
+        next_attempt_at: job.next_attempt_at().map(Time::millis),
+    }
+}
+
+fn progress_in(group: &GroupState) -> DeliveryProgress<'_> {
+    let (state, attempts, failures, last_error) = match group {
+        GroupState::Unfinished(job) => return progress_of(job),
+        GroupState::NotDelivered => ("pending", Some(0), Some(0), None),
+        GroupState::Completed => ("completed", None, None, None),
+        GroupState::DeadLetter(letter) => {
+            ("dead_letter", None, Some(letter.retry_count.saturating_add(1)), Some(letter.reason.as_str()))
+        }
+    };
+    DeliveryProgress { state, attempts, failures, last_error, lease_expires_at: None, next_attempt_at: None }
+}
+
+pub fn parse_state(text: Option<&str>) -> ApiResult<Option<JobState>> {
+    match text {
+        None => Ok(None),
+        Some("running") => Ok(Some(JobState::Running)),
+        Some("retrying") => Ok(Some(JobState::Retrying)),
+        Some(_) => Err(ApiError::BadRequest("state must be running or retrying".to_owned())),
+    }
+}
+
+pub fn write_position((partition, offset): &(String, i64)) -> String {
+    format!("{offset}-{}", hex::encode(partition))
+}
+
+pub fn read_position(text: &str) -> ApiResult<(String, i64)> {
+    let position = text.split_once('-').and_then(|(offset, name)| {
+        let name = String::from_utf8(hex::decode(name).ok()?).ok().filter(|name| !name.contains('\0'))?;
+        Some((name, offset.parse::<i64>().ok()?))
+    });
+    position.ok_or_else(|| ApiError::BadRequest("from must be the field next of an earlier response".to_owned()))
+}
+
+async fn list(state: AppState, caller: Caller, Path((group, queue)): Path<(String, String)>, query: Query) -> ApiResult {
+    check_name("group", &group)?;
+    check_name("queue", &queue)?;
+    let (wanted, partition) = (parse_state(query.text("state"))?, query.name("partition")?);
+    let limit = query.integer("limit")?.unwrap_or(LIMIT_DEFAULT).clamp(1, LIMIT_MAX) as usize;
+    let from = query.text("from").map(read_position).transpose()?;
+    let jobs = state.broker()?.jobs();
+    let Some(queue) = jobs.queue_of(caller.queue(&queue), &group).await? else {
+        return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
+    };
+    let mut range = JobFilter { group: &group, state: wanted, partition, offset: None }.range(&queue);
+    if let Some(from) = from {
+        range.from = from;
+    }
+    let (page, held) = jobs.list(&queue, &range, limit).await?;
+    let listed = page.jobs.iter().map(|(id, job)| GroupJob {
+        partition: &job.row.partition_name,
+        offset: job.row.offset.0,
+        transaction_id: id,
+        progress: progress_of(job),
+    });
+    let body = GroupJobList { jobs: listed.collect(), total: page.total, next: page.next.as_ref().map(write_position) };
+    Ok(reserved_json(encode(&body), held))
+}
+
+async fn retry(state: AppState, caller: Caller, Path(names): Path<(String, String)>, body: CommandBody) -> ApiResult {
+    change(&state, caller, names, parse_selection(&body)?, JobAction::Retry).await
+}
+
+async fn dead_letter(state: AppState, caller: Caller, Path(names): Path<(String, String)>, body: CommandBody) -> ApiResult {
+    change(&state, caller, names, parse_selection(&body)?, JobAction::DeadLetter).await
+}
+
+fn parse_selection(body: &[u8]) -> ApiResult<GroupJobSelection> {
+    let asked: GroupJobSelection = serde_json::from_value(object(body)?.into()).map_err(ApiError::bad_body)?;
+    check_name("partition", asked.partition.as_deref().unwrap_or_default())?;
+    if u8::from(asked.all) + u8::from(asked.offset.is_some()) + u8::from(asked.transaction_id.is_some()) != 1 {
+        return Err(ApiError::BadRequest("give exactly one of transactionId, offset and all: true".to_owned()));
+    }
+    Ok(asked)
+}
+
+async fn change(
+    state: &AppState,
+    caller: Caller,
+    (group, queue): (String, String),
+    asked: GroupJobSelection,
+    action: JobAction,
+) -> ApiResult {
+    check_name("group", &group)?;
+    check_name("queue", &queue)?;
+    let mut filter = JobFilter {
+        group: &group,
+        state: parse_state(asked.state.as_deref())?.or(asked.all.then_some(JobState::Retrying)),
+        partition: asked.partition.as_deref().or((!asked.all).then_some(DEFAULT_PARTITION)),
+        offset: asked.offset,
+    };
+    let jobs = state.broker()?.jobs();
+    let Some(queue) = jobs.queue_of(caller.queue(&queue), &group).await? else {
+        return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
+    };
+    if let Some((partition, id)) = filter.partition.zip(asked.transaction_id.as_deref()) {
+        let Some(found) = jobs.find(queue.qualified_name(), partition, id).await? else {
+            return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
+        };
+        filter.offset = Some(found.message.offset.0);
+    }
+    let range = filter.range(&queue);
+    let report = if asked.dry_run {
+        ActionReport { changed: jobs.count(&range).await?, is_complete: true, ..ActionReport::default() }
+    } else {
+        let report = jobs.apply(&queue, range, action).await?;
+        state.broker()?.console().forget();
+        report
+    };
+    if !asked.all && report.changed == 0 {
+        return Ok(envelope(StatusCode::CONFLICT, report.skip_reason.unwrap_or(NO_JOB)));
+    }
+    let response = reply(&GroupJobsChanged {
+        dry_run: asked.dry_run,
+        jobs: report.changed,
+        skipped: report.skipped,
+        skip_reason: report.skip_reason,
+        complete: report.is_complete,
+    });
+    Ok(if asked.dry_run { nothing_done(response) } else { response })
+}
+
+async fn look_up(state: AppState, caller: Caller, Path((queue, partition, id)): Path<(String, String, String)>) -> ApiResult {
+    check_name("queue", &queue)?;
+    check_name("partition", &partition)?;
+    let broker = state.broker()?;
+    let Some(found) = broker.jobs().find(caller.queue(&queue), &partition, &id).await? else {
+        return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
+    };
+    let states = broker.jobs().states(&found.queue, &found.message).await?;
+    let groups = states.iter().map(|(name, group)| MessageGroupState { consumer_group: name, progress: progress_in(group) });
+    Ok(reply(&MessageStates {
+        queue: &queue,
+        partition: &partition,
+        partition_id: broker.ids().partition(found.message.place.partition),
+        transaction_id: &id,
+        offset: found.message.offset.0,
+        created_at: Time::millis(found.message.created_at),
+        groups: groups.collect(),
+    }))
+}

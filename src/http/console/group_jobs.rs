@@ -1,0 +1,162 @@
+//! The tables of a consumer group's running and retrying jobs, and the buttons that retry or dead-letter them.
+
+use maud::{Markup, html};
+
+use super::forms::{outcome, required};
+use super::frame::{PageResult, Visitor};
+use super::text::{State as Health, count, counted, duration, link, seconds_since};
+use crate::broker::catalog::queues::Queue;
+use crate::broker::jobs::actions::{ActionReport, JobAction};
+use crate::broker::jobs::{Job, JobFilter, JobPage, JobState};
+use crate::http::admin::jobs::{NO_JOB, parse_state, read_position, write_position};
+use crate::http::error::ApiError;
+use crate::http::request::extract::Query;
+use crate::http::state::AppState;
+use crate::ids::IdSpace;
+
+/// Renders the jobs in one state. `from` is the position of a later page.
+pub async fn section(
+    state: &AppState,
+    visitor: &Visitor,
+    queue: &Queue,
+    group: &str,
+    wanted: JobState,
+    from: Option<&str>,
+) -> PageResult<Markup> {
+    let (broker, key) = (state.broker()?, wanted.into_str());
+    let mut range = JobFilter { group, state: Some(wanted), partition: None, offset: None }.range(queue);
+    if let Some(from) = from {
+        range.from = read_position(from)?;
+    }
+    let page = broker.console().job_page(broker.jobs(), queue, range).await?;
+    let (title, none, due) = match wanted {
+        JobState::Running => ("Running", "No job is running.", "Lease expires"),
+        _ => ("Waiting for a retry", "No job is waiting for a retry.", "Next attempt"),
+    };
+    let name = queue.name.as_str();
+    let address = |from: &str| format!("{}#{key}", link("group", &[("queue", name), ("name", group), (key, from)]));
+    Ok(html! {
+        section.table.jobs id=(key) data-live {
+            div.bar { h2 { (title) } }
+            @match page.as_deref() {
+                None => p.dim data-soon { "Loading jobs…" },
+                Some(page) if page.jobs.is_empty() && from.is_none() => p.dim { (none) },
+                Some(page) => {
+                    table {
+                        thead { tr { th.fill { "Job and last error" } th.r3 { "Partition" } th.n.r2 { "Attempts" } th.r2 { (due) } th { span.said { "Actions" } } } }
+                        tbody { @for (id, job) in &page.jobs { (row(visitor, name, id, job, broker.ids())) } }
+                    }
+                    p.more {
+                        "Showing " (count(page.jobs.len() as i64)) " of " (counted(page.total, if from.is_some() { "remaining job" } else { "job" })) ". "
+                        @if from.is_some() { a href=(address("")) { "First page" } " " }
+                        @if let Some(next) = &page.next { a href=(address(&write_position(next))) { "Next page" } }
+                    }
+                    @if from.is_none() && visitor.rights.may("change-jobs") { (buttons_for_all(name, group, wanted, page)) }
+                }
+            }
+        }
+    })
+}
+
+fn due_in(job: &Job) -> String {
+    let left = job.row.due_at.filter(|_| !job.row.is_due).map_or(0.0, |at| -seconds_since(at));
+    if left > 0.0 { format!("in {}", duration(left.ceil())) } else { "now".to_owned() }
+}
+
+fn summary(job: &Job) -> String {
+    let event = if job.row.state == JobState::Running { "lease expires" } else { "next attempt" };
+    format!("{}, {event} {}", counted(job.row.attempts.into(), "attempt"), due_in(job))
+}
+
+fn row(visitor: &Visitor, queue: &str, id: &str, job: &Job, ids: IdSpace) -> Markup {
+    let (partition, offset) = (ids.partition(job.row.partition).to_string(), job.row.offset.0.to_string());
+    html! {
+        tr {
+            td.fill {
+                a.cut title=(id) href=(link("message", &[("partition", partition.as_str()), ("id", id), ("offset", offset.as_str())])) { (id) }
+                @if let Some(error) = &job.last_error { span.cut.dim.mono { (visitor.rights.payload(|| html! { (error) })) } }
+                span.dim.brief { (summary(job)) }
+            }
+            td.r3 { span.cut.narrow title=(job.row.partition_name) { (job.row.partition_name) } }
+            td.n.r2 { (count(job.row.attempts.into())) }
+            td.r2 { (due_in(job)) }
+            td { (buttons(visitor, queue, job)) }
+        }
+    }
+}
+
+/// Renders a job on the page of its message.
+pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
+    html! {
+        p { (summary(job)) "." }
+        @if let Some(error) = &job.last_error { p { "Last error: " (visitor.rights.payload(|| html! { code { (error) } })) } }
+        (buttons(visitor, queue, job))
+    }
+}
+
+fn buttons(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
+    let row = &job.row;
+    let warning = (row.state == JobState::Running).then_some("Ends the lease, but does not stop the consumer");
+    html! {
+        @if visitor.rights.may("change-jobs") {
+            form.acts method="post" action="change-jobs" {
+                input type="hidden" name="queue" value=(queue);
+                input type="hidden" name="name" value=(row.group_name);
+                input type="hidden" name="jobPartition" value=(row.partition_name);
+                input type="hidden" name="jobOffset" value=(row.offset.0);
+                // A job that has started since the page was rendered must keep its lease.
+                @if row.state == JobState::Retrying { input type="hidden" name="state" value="retrying"; }
+                button name="act" value="retry" title=[warning] { "Retry now" }
+                button name="act" value="dead-letter" title=[warning] { "Dead-letter" }
+            }
+        }
+    }
+}
+
+fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) -> Markup {
+    html! {
+        details.switches {
+            summary { "Retry or dead-letter all (" (count(page.total)) ")" }
+            p {
+                @if state == JobState::Running { "This ends the leases. Consumers are not stopped, but their acks will be rejected. " }
+                "Dead letters can be replayed later. Other consumer groups are not affected."
+            }
+            form.acts method="post" action="change-jobs" {
+                input type="hidden" name="queue" value=(queue);
+                input type="hidden" name="name" value=(group);
+                input type="hidden" name="state" value=(state.into_str());
+                button.go name="act" value="retry" { "Retry all now" }
+                button name="act" value="dead-letter" { "Dead-letter all" }
+            }
+        }
+    }
+}
+
+/// Runs the action of a submitted form, and returns the notice that reports its result.
+pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageResult<Markup> {
+    let (action, done) = match required(form, "act")? {
+        "retry" => (JobAction::Retry, "will be retried now"),
+        "dead-letter" => (JobAction::DeadLetter, "went to the dead letters"),
+        _ => return Err(ApiError::BadRequest("The parameter act must be retry or dead-letter.".to_owned()).into()),
+    };
+    let (group, offset) = (required(form, "name")?, form.integer("jobOffset")?);
+    required(form, if offset.is_some() { "jobPartition" } else { "state" })?;
+    let filter = JobFilter { group, state: parse_state(form.text("state"))?, partition: form.name("jobPartition")?, offset };
+    let broker = state.broker()?;
+    let Some(queue) = broker.jobs().queue_of(visitor.caller.queue(required(form, "queue")?), group).await? else {
+        return Ok(outcome(Health::Bad, &html! { "Nothing was changed, because this queue has no such consumer group." }));
+    };
+    let ActionReport { changed, skipped, skip_reason, is_complete } =
+        broker.jobs().apply(&queue, filter.range(&queue), action).await?;
+    broker.console().forget();
+    let text = html! {
+        @if changed == 0 && offset.is_some() {
+            "Nothing was changed: " (skip_reason.unwrap_or(if filter.state.is_some() { "the job no longer waits for a retry" } else { NO_JOB })) "."
+        } @else {
+            (counted(changed, "job")) " " (done) "."
+            @if let Some(reason) = skip_reason { " Skipped " (counted(skipped, "job")) ": " (reason) "." }
+            @if !is_complete { " The time ran out, so repeat the action for the remaining jobs." }
+        }
+    };
+    Ok(outcome(if changed > 0 && skipped == 0 && is_complete { Health::Ok } else { Health::Warn }, &text))
+}
