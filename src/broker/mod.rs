@@ -328,8 +328,8 @@ impl Broker {
     }
 
     pub fn jobs(&self) -> &jobs::Jobs {
-&self.jobs
-}
+        &self.jobs
+    }
 
     pub fn group_list(&self) -> &GroupList {
         &self.group_list

@@ -6,9 +6,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Broker;
-use crate::broker::ack::last_errors::ErrorSealer;
-use crate::broker::jobs::Jobs;
 use crate::broker::ack::AckPipeline;
+use crate::broker::ack::last_errors::ErrorSealer;
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::acks::Acks;
@@ -34,6 +33,7 @@ use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::inspect::history::MessageHistory;
+use crate::broker::jobs::Jobs;
 use crate::broker::kv::KeyReader;
 use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::Quotas;
@@ -314,7 +314,14 @@ impl Broker {
             subscription_default: config.pop.subscription_mode_default,
         };
         let history = MessageHistory::new(store.clone(), &config.server_id);
-let jobs = Jobs { store: store.clone(), inspection: inspection.clone(), ack: ack.clone(), encryption: encryption.clone(), memory: memory.clone(), activity: activity.clone() };
+        let jobs = Jobs {
+            store: store.clone(),
+            inspection: inspection.clone(),
+            ack: ack.clone(),
+            encryption: encryption.clone(),
+            memory: memory.clone(),
+            activity: activity.clone(),
+        };
         let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
         let problems = Problems::new(&store, inspection.statistics(), &maintenance, &limits, &spool, &peers);
         let console =
@@ -445,7 +452,7 @@ let jobs = Jobs { store: store.clone(), inspection: inspection.clone(), ack: ack
             inspection,
             log_readers,
             history,
-jobs: Arc::new(jobs),
+            jobs: Arc::new(jobs),
             letter_jobs,
             console,
             problems,

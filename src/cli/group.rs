@@ -84,7 +84,7 @@ impl Group {
             out.line("")?;
             show_consumers(&entries, out)?;
             show_partitions(&partitions, out)?;
-show_jobs(&jobs, out)
+            show_jobs(&jobs, out)
         })
     }
 

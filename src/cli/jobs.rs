@@ -83,7 +83,8 @@ impl GroupJobs {
             "state": self.running.then_some("running"), "dryRun": true,
         });
         let jobs = |number: &Value| counted(number.as_u64().unwrap_or(0), "job");
-        let preview = broker.post(&path, &body).await.map_err(|failure| with_hint(failure, self.partition.as_deref()))?;
+        let preview =
+            broker.post(&path, &body).await.map_err(|failure| with_hint(failure, self.partition.as_deref()))?;
         let (group, queue) = (text_of(&entry["name"]), text_of(&entry["queueName"]));
         let action = format!("{verb} {} of consumer group {group} on queue {queue}", jobs(&preview["jobs"]));
         let confirm = if self.all && (self.dead_letter || self.running) { Confirm::Always } else { Confirm::Never };
@@ -125,7 +126,11 @@ pub fn show_jobs(pages: &[Value], out: &mut Out) -> CliResult {
             ("Waiting for a retry", "next attempt", "nextAttemptAt")
         };
         let jobs = items(&page["jobs"]);
-        let part = if jobs.len() > JOBS_SHOWN { format!(", of which these are the first {JOBS_SHOWN}") } else { String::new() };
+        let part = if jobs.len() > JOBS_SHOWN {
+            format!(", of which these are the first {JOBS_SHOWN}")
+        } else {
+            String::new()
+        };
         out.line("")?;
         out.line(format!("{title} on {}: {}{part}", text_of(&page["queueName"]), count(&page["total"])))?;
         let mut table = Table::new(&["partition", "transaction id", "attempts>", head, "last error"]);
@@ -161,7 +166,8 @@ pub struct Message {
 impl Message {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let partition = self.partition.as_deref().unwrap_or(DEFAULT_PARTITION);
-        let path = format!("{}/partitions/{}/messages/{}", queue_path(&self.queue)?, escaped(partition), escaped(&self.id));
+        let path =
+            format!("{}/partitions/{}/messages/{}", queue_path(&self.queue)?, escaped(partition), escaped(&self.id));
         let found = match broker.get(&path).await {
             Err(failure) if failure.is_not_found() => {
                 let failure = with_hint(failure, self.partition.as_deref());

@@ -176,7 +176,9 @@ enum Task {
     /// List consumer groups with their lag
     Groups(listings::Groups),
     /// Show, pause, resume or delete a consumer group, or retry its jobs
-    #[command(after_help = "Examples:\n  regent group billing --pause\n  regent group mailer --retry --all\n  regent group mailer --dead-letter --id mail-7\n  regent group billing --queue orders --delete")]
+    #[command(
+        after_help = "Examples:\n  regent group billing --pause\n  regent group mailer --retry --all\n  regent group mailer --dead-letter --id mail-7\n  regent group billing --queue orders --delete"
+    )]
     Group(group::Group),
     /// Show the state of one message in each consumer group
     #[command(after_help = "Examples:\n  regent message orders order-1001 --partition customer-42")]

@@ -414,7 +414,7 @@ fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {
         redelivers: row.try_get("comes_again")?,
         keeps_lease: row.try_get("keeps_lease")?,
         completed: row.try_get::<i64, _>("completed")?.unsigned_abs(),
-error: row.try_get::<Option<&[u8]>, _>("last_error")?.and_then(LastError::unpack),
+        error: row.try_get::<Option<&[u8]>, _>("last_error")?.and_then(LastError::unpack),
     })
 }
 

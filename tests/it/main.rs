@@ -22,6 +22,7 @@ mod harness;
 mod histories;
 mod http;
 mod inspect;
+mod jobs;
 mod kv;
 mod memory;
 mod messages;

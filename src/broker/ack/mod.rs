@@ -113,7 +113,7 @@ impl AckPipeline {
         memory: Memory,
         listener: Arc<dyn ReleaseListener>,
         activity: Arc<Activity>,
- sealer: last_errors::ErrorSealer,
+        sealer: last_errors::ErrorSealer,
     ) -> AckPipeline {
         let (ack, checkout_timeout) = (&config.fusion, config.postgres.checkout_timeout());
         let meter = Arc::new(AckMeter::new());

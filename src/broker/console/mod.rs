@@ -26,8 +26,8 @@ use crate::broker::inspect::groups::GroupList;
 use crate::broker::inspect::messages::MessageFilter;
 use crate::broker::inspect::search::Search;
 use crate::broker::inspect::{Inspection, Overview, QueueFilter, QueueSummary};
-use crate::broker::problems::Problems;
 use crate::broker::jobs::{JobPage, JobRange};
+use crate::broker::problems::Problems;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
@@ -291,6 +291,7 @@ impl Console {
         self.caches.queues.invalidate();
         self.caches.busiest.invalidate();
         self.caches.places.invalidate();
+        self.caches.jobs.invalidate();
         self.caches.messages.invalidate();
         self.caches.searches.invalidate();
         self.caches.previews.invalidate();

@@ -102,7 +102,11 @@ impl Jobs {
             let Some(row) = rows.next() else { break };
             if action == JobAction::Retry {
                 // Due jobs need no write, so a request that is repeated after a timeout gets further.
-                if row.is_due { report.add(JobOutcome::Done) } else { changes.push((row, None)) }
+                if row.is_due {
+                    report.add(JobOutcome::Done)
+                } else {
+                    changes.push((row, None))
+                }
                 continue;
             }
             let Job { row, last_error } = self.job(queue, row);
@@ -128,7 +132,8 @@ impl Jobs {
     ) -> BrokerResult<()> {
         let written = self.store.change_jobs(changes).await;
         // A failed write may have committed, so its cursors are announced too.
-        let mut cursors: HashSet<_> = changes.iter().map(|(job, _)| ((job.partition, job.group), job.lease_id)).collect();
+        let mut cursors: HashSet<_> =
+            changes.iter().map(|(job, _)| ((job.partition, job.group), job.lease_id)).collect();
         let mut letters = 0;
         for ((job, letter), changed) in changes.iter().zip(written.iter().flatten()) {
             cursors.extend(changed.cursors().map(|cursor| (cursor, job.lease_id)));
@@ -136,7 +141,8 @@ impl Jobs {
             report.add(changed.outcome);
         }
         for ((partition, group), lease) in cursors {
-            self.ack.settled(partition, Change { group, holder: lease.map(LeaseId), release: Some(Release::Redeliver) });
+            self.ack
+                .settled(partition, Change { group, holder: lease.map(LeaseId), release: Some(Release::Redeliver) });
         }
         metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
         self.activity.count(Count::DeadLetters, letters);

@@ -55,7 +55,10 @@ impl Jobs {
         for cursor in message.cursors.iter() {
             if only.as_deref().is_none_or(|only| only == cursor.group) {
                 let is_past = cursor.has_finished(message.offset);
-                states.insert(cursor.group.clone(), if is_past { GroupState::Completed } else { GroupState::NotDelivered });
+                states.insert(
+                    cursor.group.clone(),
+                    if is_past { GroupState::Completed } else { GroupState::NotDelivered },
+                );
             }
         }
         for failure in self.store.group_failures(message.place.partition, message.offset).await? {

@@ -122,7 +122,8 @@ impl Jobs {
 
     fn job(&self, queue: &Queue, row: JobRow) -> Job {
         let stored = row.last_error();
-        let last_error = stored.and_then(|error| last_errors::text_of(&self.encryption, queue.qualified_name(), &error));
+        let last_error =
+            stored.and_then(|error| last_errors::text_of(&self.encryption, queue.qualified_name(), &error));
         Job { row, last_error }
     }
 

@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 use super::bundle::{AckPart, Job, PushPart, Refusal, StoredAt, Verdict};
 use crate::broker::ack::last_errors::seal_all;
-use crate::broker::messages::encryption::Encryption;
-use crate::store::ack::last_errors::{ErrorWrite, LastError};
 use crate::broker::ack::outcome::{Change, change_of, last_error_of, policy_of, position_of, resolved, write_of};
 use crate::broker::ack::resolve::decision::{self, AckStatus, Effect, Location, ResolvedItem};
 use crate::broker::ack::resolve::resolver::{Resolver, Window};
 use crate::broker::ack::resolve::search;
 use crate::broker::messages::append::{Append, Part};
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal};
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::StoreResult;
 use crate::store::ack::cursors::{CursorRow, CursorWrite, HashRow, NotBefore, SpanRead};
+use crate::store::ack::last_errors::{ErrorWrite, LastError};
 use crate::store::messages::segments::AppendTx;
 use crate::store::transaction::{CursorMove, CursorRead, LastDelivery};
 

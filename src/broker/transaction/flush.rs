@@ -206,7 +206,7 @@ async fn flush_once(
     changes.append(&mut delivery_changes);
     if !moves.is_empty() {
         state.tx().move_cursors(&moves).await?;
-state.write_errors(encryption).await?;
+        state.write_errors(encryption).await?;
     }
     let has_other_writes = keys.write(state.tx()).await? | timers.write(state.tx()).await? | !moves.is_empty();
     let has_other_writes = has_other_writes | shards.write(state.tx(), store.ids()).await?;

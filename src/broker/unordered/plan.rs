@@ -13,7 +13,7 @@ use crate::broker::ack::resolve::backoff;
 use crate::broker::ack::statements::requests::MessagesOf;
 use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
 use crate::broker::ack::status::{AckStatus, Signal};
-use crate::broker::ack::{AckItem, PresentedLease};
+use crate::broker::ack::{AckItem, PresentedLease, last_errors};
 use crate::broker::concurrency::memory::{Held, Purpose, overloaded};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
@@ -114,6 +114,11 @@ impl Unordered {
         for (nth, message) in messages.iter().enumerate() {
             if let Some(item) = deciding.get(&nth) {
                 let (action, wants_letter) = decide(message, item);
+                if item.reason.is_some() && matches!(action, Action::Postpone { .. }) {
+                    let plain = last_errors::plain(message.offset(), item.reason.as_deref());
+                    let error = self.ack.sealer().stored(message.queue, plain).await;
+                    plan.changes.errors.insert(plan.changes.actions.len(), error);
+                }
                 plan.changes.actions.push((message.key, action));
                 let reason = item.reason.as_deref().unwrap_or("Retries exhausted");
                 if wants_letter && self.add_letter(&mut plan, message, reason, &mut segment).await? {

@@ -187,7 +187,12 @@ pub fn read_position(text: &str) -> ApiResult<(String, i64)> {
     position.ok_or_else(|| ApiError::BadRequest("from must be the field next of an earlier response".to_owned()))
 }
 
-async fn list(state: AppState, caller: Caller, Path((group, queue)): Path<(String, String)>, query: Query) -> ApiResult {
+async fn list(
+    state: AppState,
+    caller: Caller,
+    Path((group, queue)): Path<(String, String)>,
+    query: Query,
+) -> ApiResult {
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     let (wanted, partition) = (parse_state(query.text("state"))?, query.name("partition")?);
@@ -198,7 +203,7 @@ async fn list(state: AppState, caller: Caller, Path((group, queue)): Path<(Strin
         return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
     };
     let mut range = JobFilter { group: &group, state: wanted, partition, offset: None }.range(&queue);
-    if let Some(from) = from {
+    if let Some(from) = from.filter(|(name, _)| partition.is_none_or(|only| only == name.as_str())) {
         range.from = from;
     }
     let (page, held) = jobs.list(&queue, &range, limit).await?;
@@ -216,7 +221,12 @@ async fn retry(state: AppState, caller: Caller, Path(names): Path<(String, Strin
     change(&state, caller, names, parse_selection(&body)?, JobAction::Retry).await
 }
 
-async fn dead_letter(state: AppState, caller: Caller, Path(names): Path<(String, String)>, body: CommandBody) -> ApiResult {
+async fn dead_letter(
+    state: AppState,
+    caller: Caller,
+    Path(names): Path<(String, String)>,
+    body: CommandBody,
+) -> ApiResult {
     change(&state, caller, names, parse_selection(&body)?, JobAction::DeadLetter).await
 }
 
@@ -275,7 +285,11 @@ async fn change(
     Ok(if asked.dry_run { nothing_done(response) } else { response })
 }
 
-async fn look_up(state: AppState, caller: Caller, Path((queue, partition, id)): Path<(String, String, String)>) -> ApiResult {
+async fn look_up(
+    state: AppState,
+    caller: Caller,
+    Path((queue, partition, id)): Path<(String, String, String)>,
+) -> ApiResult {
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;
     let broker = state.broker()?;
@@ -283,7 +297,8 @@ async fn look_up(state: AppState, caller: Caller, Path((queue, partition, id)): 
         return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
     };
     let states = broker.jobs().states(&found.queue, &found.message).await?;
-    let groups = states.iter().map(|(name, group)| MessageGroupState { consumer_group: name, progress: progress_in(group) });
+    let groups =
+        states.iter().map(|(name, group)| MessageGroupState { consumer_group: name, progress: progress_in(group) });
     Ok(reply(&MessageStates {
         queue: &queue,
         partition: &partition,

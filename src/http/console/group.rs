@@ -9,7 +9,6 @@ use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::group_jobs;
-use crate::broker::jobs::JobState;
 use super::page::{Page, not_found};
 use super::problems::{self, group_name, state_of};
 use super::queue::partition_table;
@@ -20,6 +19,7 @@ use crate::broker::admin::groups::SeekTo;
 use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
+use crate::broker::jobs::JobState;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
@@ -75,8 +75,8 @@ impl Selection {
             partition: name("partition")?,
             goal: name("to")?,
             at: name("at")?,
-retrying: query.text("retrying").map(str::to_owned),
-running: query.text("running").map(str::to_owned),
+            retrying: query.text("retrying").map(str::to_owned),
+            running: query.text("running").map(str::to_owned),
             offset: query.integer("offset").unwrap_or_default().filter(|offset| *offset >= 0),
             zone: query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440),
         };

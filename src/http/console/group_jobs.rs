@@ -141,10 +141,14 @@ pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageRes
     };
     let (group, offset) = (required(form, "name")?, form.integer("jobOffset")?);
     required(form, if offset.is_some() { "jobPartition" } else { "state" })?;
-    let filter = JobFilter { group, state: parse_state(form.text("state"))?, partition: form.name("jobPartition")?, offset };
+    let filter =
+        JobFilter { group, state: parse_state(form.text("state"))?, partition: form.name("jobPartition")?, offset };
     let broker = state.broker()?;
     let Some(queue) = broker.jobs().queue_of(visitor.caller.queue(required(form, "queue")?), group).await? else {
-        return Ok(outcome(Health::Bad, &html! { "Nothing was changed, because this queue has no such consumer group." }));
+        return Ok(outcome(
+            Health::Bad,
+            &html! { "Nothing was changed, because this queue has no such consumer group." },
+        ));
     };
     let ActionReport { changed, skipped, skip_reason, is_complete } =
         broker.jobs().apply(&queue, filter.range(&queue), action).await?;

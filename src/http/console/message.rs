@@ -22,13 +22,13 @@ use crate::broker::erasure::Extent;
 use crate::broker::inspect::history::{EventKind, MessageEvent};
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail, MessageStatus, PartitionCursor};
 use crate::broker::inspect::traces::TraceRow;
+use crate::broker::jobs::JobState;
 use crate::broker::messages::headers;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::body::CommandBody;
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
-use crate::broker::jobs::JobState;
 use crate::ids::{DEFAULT_PARTITION, Offset};
 use copy::push_copy;
 
@@ -72,7 +72,8 @@ pub async fn show(state: AppState, visitor: Visitor, RawQuery(raw): RawQuery) ->
     if let Some(queue) = query.name("queue")? {
         let name = query.name("partition")?.unwrap_or(DEFAULT_PARTITION);
         let Some(id) = state.broker()?.jobs().partition_id(visitor.caller.queue(queue), name).await? else {
-            return not_found(&state, &visitor, Tab::Messages, &format!("Partition {name} of queue {queue} not found")).await;
+            return not_found(&state, &visitor, Tab::Messages, &format!("Partition {name} of queue {queue} not found"))
+                .await;
         };
         selection.partition = id;
     }
@@ -150,8 +151,10 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let stored_headers = frame.and_then(|frame| frame.headers.as_deref());
     let only_group = stored_headers.and_then(headers::only_group);
     let place = &message.place;
-    let is_retrying = message.status == MessageStatus::Pending && jobs.iter().any(|job| job.row.state == JobState::Retrying);
-    let (health, status_text) = if is_retrying { (Health::Warn, "waiting for a retry") } else { state_of(message.status) };
+    let is_retrying =
+        message.status == MessageStatus::Pending && jobs.iter().any(|job| job.row.state == JobState::Retrying);
+    let (health, status_text) =
+        if is_retrying { (Health::Warn, "waiting for a retry") } else { state_of(message.status) };
     let job_of = |group: &str| {
         let job = jobs.iter().find(|job| job.row.group_name == group);
         job.map(|job| group_jobs::details(visitor, &place.queue_name, job))
@@ -304,7 +307,9 @@ fn group_section(
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();
             (Health::Warn, html! { "is processing this message; the lease expires in " (duration(left)) })
         }
-        _ if job.is_some() || message.offset <= cursor.delivered => (Health::Warn, html! { "will receive this message again" }),
+        _ if job.is_some() || message.offset <= cursor.delivered => {
+            (Health::Warn, html! { "will receive this message again" })
+        }
         _ if !is_ordered => (Health::Unknown, html! { "has not received this message yet" }),
         _ if before == 0 => (Health::Unknown, html! { "will receive this message next" }),
         _ => (Health::Unknown, html! { "has " (counted(before, "message")) " to consume before this one" }),

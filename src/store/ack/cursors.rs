@@ -305,7 +305,7 @@ impl Store {
         if has_failures {
             let ids: Vec<_> = rows.iter().map(|row| row.letter.as_ref().map(|filed| filed.letter.id)).collect();
             let errors: Vec<_> = rows.iter().map(|row| row.error.as_ref().map(LastError::pack)).collect();
-query = bind_letters(query.bind(ids), &letters).bind(errors);
+            query = bind_letters(query.bind(ids), &letters).bind(errors);
         }
         let settled = query.fetch_all(&self.pool).timed("ack").await?;
         let settled = by_ordinal(settled, rows.len(), |_| Ok(())).during("ack")?;

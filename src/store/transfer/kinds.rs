@@ -266,9 +266,9 @@ static CURSOR: Kind = Kind {
         ("notBefore", "t.not_before", TIME),
         ("delayedAt", "CASE WHEN t.lease_acquired_at <= t.not_before THEN t.lease_acquired_at END", TIME),
         ("handedOut", "t.handed_out", "bigint"),
- ERROR_OFFSET,
+        ERROR_OFFSET,
     ],
- payload: Some(LAST_ERROR),
+    payload: Some(LAST_ERROR),
     keys: 3,
     spread: 2,
     // Checksums of cursors are usually the slowest to compute, because each partition costs an index lookup.

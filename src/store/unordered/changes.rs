@@ -1,6 +1,6 @@
 //! Applies the acks of single messages: locks their deliveries, finishes or releases them, and stores dead letters.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::DURING;
 use crate::ids::{GroupId, PartitionId};
 use crate::store::ack::advances::OnLocked;
+use crate::store::ack::last_errors::LastError;
 use crate::store::ack::letters::FiledLetter;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
@@ -45,6 +46,8 @@ pub enum Action {
 pub struct DeliveryChanges {
     pub actions: Vec<(DeliveryKey, Action)>,
     pub letters: Vec<FiledLetter>,
+    /// The new last errors of postponed messages, by their index in `actions`.
+    pub errors: BTreeMap<usize, LastError>,
 }
 
 /// Why a request's changes cannot be applied.
@@ -69,6 +72,8 @@ pub struct LockedDeliveries<'a> {
     rows: HashMap<DeliveryKey, Option<RowAddress>>,
     accepted: Vec<(RowAddress, Action)>,
     letters: Vec<&'a FiledLetter>,
+    /// One entry per accepted change, up to the last that has an error.
+    errors: Vec<Option<Vec<u8>>>,
 }
 
 impl<'a> LockedDeliveries<'a> {
@@ -108,8 +113,13 @@ impl<'a> LockedDeliveries<'a> {
     }
 
     pub fn accept(&mut self, changes: &'a DeliveryChanges) {
-        for (key, action) in &changes.actions {
-            self.accepted.extend(self.rows.remove(key).flatten().map(|address| (address, *action)));
+        for (nth, (key, action)) in changes.actions.iter().enumerate() {
+            let Some(address) = self.rows.remove(key).flatten() else { continue };
+            if let Some(error) = changes.errors.get(&nth) {
+                self.errors.resize(self.accepted.len(), None);
+                self.errors.push(Some(error.pack()));
+            }
+            self.accepted.push((address, *action));
         }
         self.letters.extend(&changes.letters);
     }
@@ -134,7 +144,7 @@ impl<'a> LockedDeliveries<'a> {
             .bind(
                 actions().map(|action| matches!(action, Action::Postpone { is_charged: true, .. })).collect::<Vec<_>>(),
             );
-        query.execute(tx).timed(DURING).await.map(|_| true)
+        query.bind(&self.errors).execute(tx).timed(DURING).await.map(|_| true)
     }
 }
 

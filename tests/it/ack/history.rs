@@ -32,6 +32,7 @@ mod coverage;
 mod crossings;
 mod delays;
 mod erasure;
+mod jobs;
 mod liveness;
 pub mod model;
 mod ops;
@@ -214,6 +215,7 @@ impl<'a> Run<'a> {
             }
             Op::Erase(partition) => self.erase(*partition).await,
             Op::Remove { partition, nth_last } => self.remove(*partition, *nth_last).await?,
+            Op::ChangeJob { partition, group, gives_up } => self.change_job(*partition, *group, *gives_up).await?,
             Op::Wait(consumer) => self.wait(*consumer).await?,
             Op::WaitDuring(consumer, op) => {
                 let poll = self.begin_waiting(*consumer).await?;

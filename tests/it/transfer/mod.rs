@@ -36,7 +36,7 @@ async fn keyed() -> TestBroker {
 }
 
 /// Runs a command that must exit with this code. Returns its standard output and standard error.
-async fn run(broker: &Client, code: i32, line: &[&str], input: &[u8]) -> (String, String) {
+pub async fn run(broker: &Client, code: i32, line: &[&str], input: &[u8]) -> (String, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
     command.args(line).env("REGENT_URL", broker.address.to_string()).kill_on_drop(true);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

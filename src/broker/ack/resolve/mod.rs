@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use super::item::{AckError, AckItemResult, Acked};
 use super::last_errors::ErrorSealer;
-use crate::store::ack::last_errors::LastError;
 use super::plan::{Call, ItemGroup};
 use super::statements::Statements;
 use crate::broker::concurrency::keyed_semaphore::{KeyedPermit, KeyedSemaphore};
 use crate::broker::concurrency::memory::Held;
 use crate::ids::{GroupId, Offset, PartitionId};
 use crate::store::ack::cursors::{CursorRow, Guard, Settlement, SpanRead, SpanRequest};
+use crate::store::ack::last_errors::LastError;
 use crate::store::ack::letters::FiledLetter;
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::{StoreError, StoreResult};
@@ -194,7 +194,13 @@ impl Settler {
 }
 
 /// Returns the write for `effect`, which was decided on `row`. `guard` has the values that are stored.
-fn settlement_of(guard: Guard, row: &CursorRow, effect: &Effect, letter: Option<NewDeadLetter>, error: Option<LastError>) -> Arc<Settlement> {
+fn settlement_of(
+    guard: Guard,
+    row: &CursorRow,
+    effect: &Effect,
+    letter: Option<NewDeadLetter>,
+    error: Option<LastError>,
+) -> Arc<Settlement> {
     let write = write_of(effect, row);
     let filed = |letter| FiledLetter { partition: guard.partition, retry_count: write.letter_retry_count, letter };
     Arc::new(Settlement { guard, write, letter: letter.map(filed), error })

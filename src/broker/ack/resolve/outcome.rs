@@ -10,13 +10,13 @@ use uuid::Uuid;
 use super::backoff;
 use super::decision::{AckStatus, Effect, Location, Position, ResolvedItem, RetryPolicy};
 use super::resolver::Resolver;
-use crate::broker::ack::last_errors;
-use crate::store::ack::last_errors::LastError;
 use crate::broker::ack::item::{AckItem, Release};
+use crate::broker::ack::last_errors;
 use crate::broker::messages::segment::Frames;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::StoreResult;
 use crate::store::ack::cursors::{CursorRow, CursorWrite, NotBefore};
+use crate::store::ack::last_errors::LastError;
 use crate::store::dead_letters::{LetterSource, NewDeadLetter};
 use crate::store::error::corrupt;
 

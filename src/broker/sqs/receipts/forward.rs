@@ -108,7 +108,7 @@ impl Receipts {
                 log_offset: offset.0,
                 lease_id: range.lease_id.0,
             };
-            let finish = DeliveryChanges { actions: vec![(key, Action::Finish)], letters: Vec::new() };
+            let finish = DeliveryChanges { actions: vec![(key, Action::Finish)], ..DeliveryChanges::default() };
             entries.push(self.entry(target, &range.name, copy, Condition::Replaces(finish))?);
         }
         let outcomes = self.append(target, entries, held).await?;

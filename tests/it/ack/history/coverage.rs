@@ -28,9 +28,11 @@ pub enum Event {
     MessageRemoved,
     PartitionErased,
     QueueEmptied,
+    JobRetried,
+    JobGivenUp,
 }
 
-const EVENTS: [Event; 19] = [
+const EVENTS: [Event; 21] = [
     Event::MaxDeliveriesReached,
     Event::BackedOff,
     Event::TimerFired,
@@ -50,6 +52,8 @@ const EVENTS: [Event; 19] = [
     Event::MessageRemoved,
     Event::PartitionErased,
     Event::QueueEmptied,
+    Event::JobRetried,
+    Event::JobGivenUp,
 ];
 
 /// How often each event has occurred.
@@ -84,6 +88,9 @@ pub fn tour() -> (Options, Vec<Op>) {
         Op::Remove { partition: 1, nth_last: 1 },
         Op::Erase(Some(1)),
         Op::Push { partition: 1, ids: vec![9], headers: 0 },
+        Op::Fail { partition: 1, group: 0, times: 1 },
+        Op::ChangeJob { partition: 1, group: 0, gives_up: false },
+        Op::ChangeJob { partition: 1, group: 0, gives_up: true },
         Op::Erase(None),
         schedule(1, Some(0), true),
         schedule(2, Some(1), true),

@@ -11,6 +11,7 @@ use super::retries::{Retries, Wait};
 
 mod crossings;
 mod erasure;
+mod jobs;
 mod replays;
 mod suspects;
 

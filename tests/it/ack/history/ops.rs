@@ -88,6 +88,12 @@ pub enum Op {
         partition: usize,
         nth_last: usize,
     },
+    /// An operator retries the group's next message now, or makes a dead letter of it.
+    ChangeJob {
+        partition: usize,
+        group: usize,
+        gives_up: bool,
+    },
     /// A consumer long-polls for everything that can be delivered to it.
     Wait(Consumer),
     /// A consumer is already waiting when a step happens. That step must not pop.
@@ -236,6 +242,7 @@ fn waking(group: usize) -> impl Strategy<Value = Op> {
         2 => (0..PARTITIONS, id()).prop_map(|(partition, id)| Op::Push { partition, ids: vec![id], headers: 0 }),
         2 => seek.prop_map(move |(partition, to)| Op::Seek { group, partition, to }),
         2 => Just(Op::Advance { timers: 1 }),
+        2 => (0..PARTITIONS, any::<bool>()).prop_map(move |(partition, gives_up)| Op::ChangeJob { partition, group, gives_up }),
         1 => Just(Op::Expire),
         1 => Just(Op::ReleaseHeld),
     ]
@@ -281,6 +288,7 @@ pub fn op() -> impl Strategy<Value = Op> {
         1 => (key, commits).prop_map(|(key, commits)| Op::Cancel { key, commits }),
         1 => (1usize..3).prop_map(|timers| Op::Advance { timers }),
         2 => replay,
+        3 => (partition.clone(), group.clone(), any::<bool>()).prop_map(|(partition, group, gives_up)| Op::ChangeJob { partition, group, gives_up }),
         8 => (partition.clone(), group.clone(), 1usize..7).prop_map(|(partition, group, batch)| Op::Pop { partition, group, batch }),
         3 => (partition.clone(), group.clone(), 1usize..7, 1usize..5).prop_map(|(partition, group, batch, times)| Op::Crash { partition, group, batch, times }),
         1 => (partition.clone(), group.clone(), 2usize..4).prop_map(|(partition, group, times)| Op::Fail { partition, group, times }),

@@ -11,7 +11,7 @@ use crate::ack::history::model::Status;
 use crate::erasure::{delete, path_of};
 use crate::harness::crossings::{DELIVERY_LIMIT, Deployment};
 use crate::harness::{Client, Message, Pop, Popped, comes_true, draw, eventually, numbered, seeds};
-use model::{GROUPS, Model, seconds};
+use model::{GROUPS, Model, error_of, seconds};
 use ops::{Ack, Crossing, Op, Via};
 
 const HISTORIES: u64 = 1;
@@ -72,6 +72,12 @@ impl<'a> Run<'a> {
                 delete(self.client(0), &format!("{}/partitions/p{partition}/messages/{id}", self.queue))
                     .await
                     .expect(200);
+            }
+            Op::ChangeJob { group, nth, gives_up } => {
+                let Some((partition, id)) = self.model.change_job(*group, *nth, *gives_up) else { return };
+                let target = format!("{}/{}", self.jobs_path(*group), if *gives_up { "dead-letter" } else { "retry" });
+                let body = json!({ "partition": format!("p{partition}"), "transactionId": id });
+                self.client(0).post_json(&target, &body).await.expect(200);
             }
             Op::KillBroker(nth) => self.deployment.kill_broker(*nth).await,
             Op::Cross(crossing) => {
@@ -203,6 +209,7 @@ impl<'a> Run<'a> {
         let mut items: Vec<Value> = acks.iter().map(|(message, status)| message.item(status.word())).collect();
         items.iter_mut().for_each(|item| item["delayMs"] = json!(delay_ms));
         items.iter_mut().for_each(|item| item["keepLease"] = json!(ack.keeps_lease));
+        items.iter_mut().zip(&acks).for_each(|(item, (message, _))| item["error"] = json!(error_of(message)));
         let client = self.client(0);
         match ack.via {
             Via::Http => {
@@ -248,12 +255,17 @@ impl<'a> Run<'a> {
         let mut tx = self.deployment.db().pool.begin().await?;
         for (message, status) in acks {
             let sql = if keeps_lease {
-                "SELECT queen.ack($1, $2, $3, delay_ms => $4, keep_lease => true)"
+                "SELECT queen.ack($1, $2, $3, delay_ms => $4, reason => $5, keep_lease => true)"
             } else {
-                "SELECT queen.ack($1, $2, $3, delay_ms => $4)"
+                "SELECT queen.ack($1, $2, $3, delay_ms => $4, reason => $5)"
             };
             let ack = sqlx::query(sql).bind(&message.lease_id);
-            ack.bind(&message.transaction_id).bind(status.word()).bind(delay_ms).execute(&mut *tx).await?;
+            ack.bind(&message.transaction_id)
+                .bind(status.word())
+                .bind(delay_ms)
+                .bind(error_of(message))
+                .execute(&mut *tx)
+                .await?;
         }
         tx.commit().await
     }
@@ -307,9 +319,26 @@ impl<'a> Run<'a> {
             })
             .await;
             assert!(fits, "{name} should have {lag:?} pending and {leased} leased: {depth}");
+            self.compare_jobs(group).await;
         }
         let letters: Vec<_> = self.letters().await.into_iter().map(|(letter, _)| letter).collect();
         assert_eq!(letters, self.model.letters(), "dead letters");
+    }
+
+    fn jobs_path(&self, group: usize) -> String {
+        format!("/api/v1/consumer-groups/{}/queues/{}/jobs", GROUPS[group], self.queue)
+    }
+
+    async fn compare_jobs(&self, group: usize) {
+        let page = self.client(0).get(&format!("{}?limit=500", self.jobs_path(group))).await.expect(200).json();
+        let mut listed = std::collections::BTreeMap::new();
+        for job in page["jobs"].as_array().unwrap() {
+            let (is_running, error) = (job["state"] == "running", job["lastError"].as_str().map(str::to_owned));
+            if is_running || error.is_some() {
+                listed.insert(job["transactionId"].as_str().unwrap().to_owned(), (is_running, error));
+            }
+        }
+        assert_eq!(listed, self.model.listed(group), "the jobs of group {group}");
     }
 
     /// Lets every lease and delay end, and every group complete its messages.

@@ -14,6 +14,11 @@ pub fn seconds(hours: i64) -> i64 {
     (hours * 3600 - 1800).max(0)
 }
 
+/// The error text that every ack of this delivery carries.
+pub fn error_of(message: &Message) -> String {
+    format!("{} failed in attempt {}", message.transaction_id, message.delivery_attempt)
+}
+
 #[derive(Clone, Debug, Default)]
 struct Job {
     is_finished: bool,
@@ -25,6 +30,7 @@ struct Job {
     expiries: i64,
     /// An expiry is counted by the next delivery, so a copy of the queue loses it.
     has_expired: bool,
+    last_error: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -79,6 +85,7 @@ impl Model {
         for (message, status) in acks {
             let job = self.jobs[group].get_mut(&message.transaction_id).unwrap();
             job.lease = None;
+            job.last_error = Some(error_of(message));
             match status {
                 Status::Completed => job.is_finished = true,
                 Status::Retry => job.due = self.now + delay_hours.unwrap_or(0),
@@ -173,6 +180,27 @@ impl Model {
             |id: &String, is_leased: bool| self.stored.get(id).is_some_and(|(.., is_removed)| !is_removed || is_leased);
         self.jobs.iter_mut().for_each(|jobs| jobs.retain(|id, job| is_kept(id, job.lease.is_some())));
         self.letters.retain(|(_, id, _)| is_kept(id, false));
+    }
+
+    /// The messages that are running or have an error, each with whether it is running and its last error.
+    pub fn listed(&self, group: usize) -> BTreeMap<String, (bool, Option<String>)> {
+        let open = self.jobs[group].iter().filter(|(id, job)| !job.is_finished && !self.stored[*id].2);
+        let listed = open.filter(|(_, job)| job.lease.is_some() || job.last_error.is_some());
+        listed.map(|(id, job)| (id.clone(), (job.lease.is_some(), job.last_error.clone()))).collect()
+    }
+
+    /// Retries or dead-letters a message that is running or delayed, and returns its partition and id.
+    pub fn change_job(&mut self, group: usize, nth: usize, gives_up: bool) -> Option<(usize, String)> {
+        let id = self.listed(group).keys().filter(|id| self.jobs[group][*id].due > self.now).cycle().nth(nth)?.clone();
+        let job = self.jobs[group].get_mut(&id).unwrap();
+        let lease = job.lease.take();
+        (job.due, job.is_finished) = (0, gives_up);
+        if gives_up {
+            self.letters.push((group, id.clone(), (job.failures - i64::from(lease.is_none())).max(0)));
+            self.letters.sort();
+        }
+        self.release(|job| lease.is_some() && job.lease == lease);
+        Some((self.stored[&id].0, id))
     }
 
     pub fn letters(&self) -> &[(usize, String, i64)] {

@@ -35,6 +35,12 @@ pub enum Op {
     /// Erases one partition, or empties the queue.
     Erase(Option<usize>),
     Remove(usize),
+    /// An operator retries a running or failed message now, or makes a dead letter of it.
+    ChangeJob {
+        group: usize,
+        nth: usize,
+        gives_up: bool,
+    },
     KillBroker(usize),
     Cross(Crossing),
 }
@@ -92,6 +98,7 @@ fn change() -> impl Strategy<Value = Op> {
         5 => (0usize..2, 1usize..8).prop_map(|(partition, count)| Op::Push { partition, count }),
         12 => ack().prop_map(Op::Ack),
         2 => Just(Op::PassHour),
+        3 => (0..GROUPS.len(), 0usize..20, any::<bool>()).prop_map(|(group, nth, gives_up)| Op::ChangeJob { group, nth, gives_up }),
         1 => (0..GROUPS.len(), prop::bool::weighted(0.3)).prop_map(|(group, to_end)| Op::Seek { group, to_end }),
         2 => (0usize..8, any::<bool>()).prop_map(|(nth, is_for_one)| Op::Replay { nth, is_for_one }),
     ]
