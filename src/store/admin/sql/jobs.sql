@@ -44,6 +44,8 @@ CROSS JOIN LATERAL (
         least(coalesce(c.last, c.committed + 1), p.last_offset)) o
       WHERE c.handed_out IS NULL AND (SELECT group_name = g.name FROM queen.group_replays
         WHERE partition_id = p.id AND log_offset = o) IS NOT FALSE) m) m
-  WHERE state = ANY ($3) AND o BETWEEN p.low AND p.high) j
+  WHERE state = ANY ($3) AND o BETWEEN p.low AND p.high
+  ORDER BY 1) j
 WHERE c.batch_retry_count > 0 OR num_nonnulls(c.handed_out, c.last, c.not_before, c.failed) > 0
-ORDER BY p.name, j.log_offset LIMIT $7
+-- Lateral joins keep the order of their inputs. A final sort could make every page read all partitions.
+LIMIT $7
