@@ -263,11 +263,12 @@ impl Broker {
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
         let grants = Grants::new(ack.clone());
         let autopilot = Autopilot::new(config.pop.autopilot.clone(), pacing.clone(), ready.clone());
-        let takes = Takes::new(&unordered, &ready, &lease_returns, waiting_max);
+        let reads = Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max);
+        let takes = Takes::new(&unordered, &ready, &lease_returns, &reads, waiting_max);
         let deliverer = Deliverer {
             store: store.clone(),
             ready: ready.clone(),
-            reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
+            reads: reads.clone(),
             memory: memory.clone(),
             grants: grants.clone(),
             lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
@@ -288,7 +289,7 @@ impl Broker {
             queues: queues.clone(),
             ready: ready.clone(),
             autopilot: autopilot.clone(),
-            claim_fusion: ClaimFusion::over(&store, &lease_returns, config),
+            claim_fusion: ClaimFusion::over(&store, &lease_returns, &ready, &reads, config),
             grants,
             takes,
             receiver: Arc::new(receiver),

@@ -117,7 +117,7 @@ fn a_variant_keeps_the_lines_whose_conditions_hold() {
 fn variants_of_the_claim_agree() {
     for options in 0..4 {
         let [is_delayed, is_counted] = [1, 2].map(|bit| options & bit != 0);
-        let sql = claim_sql(is_delayed, is_counted);
+        let sql = claim_sql(is_delayed, is_counted).text(None);
         let bound = 8 + 3 * usize::from(is_delayed) + 3 * usize::from(is_counted);
         assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
         let parts = ["delay_seconds", "deliveries_max"].map(|part| sql.contains(part));

@@ -133,6 +133,22 @@ impl SegmentCache {
         None
     }
 
+    /// Returns the offsets of the partition's newest consecutive segments in the cache.
+    pub fn newest_span(&self, partition: PartitionId) -> Option<Span> {
+        const SEGMENTS_MAX: usize = 256;
+        let shard = self.shard(partition);
+        let segments = shard.partitions.get(&partition)?;
+        let last = segments.back()?.last();
+        let mut first = last.next();
+        for segment in segments.iter().rev().take(SEGMENTS_MAX) {
+            if segment.last().next() != first {
+                break;
+            }
+            first = segment.base_offset;
+        }
+        Some(Span { partition, first, last })
+    }
+
     /// Clears the cache if the eviction order has changed. `asked_at` is a time before the query that read the order.
     pub fn apply_eviction(&self, until_us: i64, asked_at: Instant) {
         for shard in self.shards.iter() {

@@ -8,6 +8,8 @@
 //! The reservation includes the memory for the response. Reserving that later could deadlock, with each pop holding the
 //! rows that it has read while it waits for more memory.
 
+pub mod prefetch;
+
 use std::collections::HashMap;
 
 use tokio::sync::oneshot;

@@ -307,6 +307,7 @@ mod tests {
                 lease_id: LeaseId(Uuid::nil()),
                 attempt,
                 is_suspect: false,
+                segments: Default::default(),
             },
         };
         let mut claims = Claims { spans: [(7, 1), (8, 1), (7, 2)].map(span).into(), ..Claims::default() };

@@ -14,9 +14,13 @@ use super::meter::meter;
 use crate::broker::ack::undelivered::{Lease, LeaseReturns, Undelivered};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, retry_or_fail_jobs};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::reads::Reads;
+use crate::broker::messages::reads::prefetch::PrefetchPlan;
+use crate::broker::ready::ReadyIndex;
 use crate::config::Config;
 use crate::ids::{GroupId, PartitionId};
 use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes};
+use crate::store::pop::prefetch::Prefetch;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// The maximum number of partitions that one statement tries to lease, over all the pops that share it.
@@ -84,11 +88,18 @@ type ClaimResult = (ClaimOutcomes, Undelivered);
 pub type ClaimFusion = Batcher<Flush>;
 
 impl ClaimFusion {
-    pub fn over(store: &Store, returns: &LeaseReturns, config: &Config) -> ClaimFusion {
+    pub fn over(
+        store: &Store,
+        returns: &LeaseReturns,
+        ready: &ReadyIndex,
+        reads: &Reads,
+        config: &Config,
+    ) -> ClaimFusion {
         let (workers, waiting_max) = (config.pop.pop_workers, config.limits.requests_waiting_max);
         let bounds = Bounds { workers, waiting_max, jobs_max: usize::MAX, weight_max: CANDIDATES_MAX };
         let guarded = GuardedClaims::new(config.push.guarded_writes);
-        Batcher::new(Flush { store: store.clone(), returns: returns.clone(), guarded }, bounds)
+        let (ready, reads) = (ready.clone(), reads.clone());
+        Batcher::new(Flush { store: store.clone(), returns: returns.clone(), ready, reads, guarded }, bounds)
     }
 
     /// Tries to lease the partitions in `claim`, and returns an outcome for each. If the caller is cancelled, the
@@ -110,6 +121,8 @@ impl ClaimFusion {
 pub struct Flush {
     store: Store,
     returns: LeaseReturns,
+    ready: ReadyIndex,
+    reads: Reads,
     guarded: GuardedClaims,
 }
 
@@ -182,8 +195,10 @@ impl Flush {
 
     /// Runs the statement that takes the leases, then any follow-up statements, and returns each pop's outcomes.
     async fn claim_with_follow_ups(&self, claims: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
-        let mut outcomes = self.claim_existing(claims).await?;
-        if let Err(error) = self.run_follow_ups(claims, &mut outcomes).await {
+        let plan = self.plan_prefetch(claims);
+        let prefetch = plan.as_ref().map(PrefetchPlan::cached);
+        let mut outcomes = self.claim_existing(claims, prefetch).await?;
+        if let Err(error) = self.run_follow_ups(claims, &mut outcomes, prefetch).await {
             // The first statement has already committed its leases. Release them, because the pops will start over.
             self.returns.release(&leases_of(claims)).await?;
             return Err(error);
@@ -192,8 +207,18 @@ impl Flush {
         Ok(outcomes)
     }
 
+    fn plan_prefetch(&self, claims: &[&Claim]) -> Option<PrefetchPlan> {
+        // With conflation, a lease covers a backlog of any size.
+        if !self.ready.has_peers() || claims.iter().any(|claim| claim.conflating) {
+            return None;
+        }
+        let partitions = || claims.iter().flat_map(|claim| &claim.candidates).map(|(partition, _)| *partition);
+        let messages = claims.iter().map(|claim| claim.messages_max).sum();
+        self.reads.plan_prefetch(partitions(), partitions().count() as i64, messages)
+    }
+
     /// Makes the first attempt to lease. It needs no statement if none of the cursors is expected to exist.
-    async fn claim_existing(&self, claims: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
+    async fn claim_existing(&self, claims: &[&Claim], prefetch: Prefetch<'_>) -> StoreResult<Vec<ClaimOutcomes>> {
         let firsts = claims.iter().filter(|claim| self.store.expects_no_cursors(claim)).count();
         if firsts == claims.len() {
             let missing = |claim: &&Claim| -> ClaimOutcomes {
@@ -201,10 +226,10 @@ impl Flush {
             };
             return Ok(claims.iter().map(missing).collect());
         }
-        let guarded = if firsts == 0 { self.guarded.claim(&self.store, claims).await? } else { None };
+        let guarded = if firsts == 0 { self.guarded.claim(&self.store, claims, prefetch).await? } else { None };
         match guarded {
             Some(outcomes) if outcomes.iter().any(|outcomes| !outcomes.is_empty()) => Ok(outcomes),
-            _ => self.store.claim(claims).await,
+            _ => self.store.claim(claims, prefetch).await,
         }
     }
 
@@ -213,12 +238,19 @@ impl Flush {
     /// 1. Retry the requests whose compare-and-set on the cursor failed.
     /// 2. Create and lease the cursors that are missing.
     /// 3. Retry the partitions for which step 2 returned no outcome.
-    async fn run_follow_ups(&self, claims: &[&Claim], outcomes: &mut [ClaimOutcomes]) -> StoreResult<()> {
+    async fn run_follow_ups(
+        &self,
+        claims: &[&Claim],
+        outcomes: &mut [ClaimOutcomes],
+        prefetch: Prefetch<'_>,
+    ) -> StoreResult<()> {
         // A request has no outcomes if its compare-and-set on the cursor failed. Retry such requests with row locks.
         let open = claims.iter().zip(outcomes.iter_mut()).filter(|(_, outcomes)| outcomes.is_empty());
         let (requests, open): (Vec<_>, Vec<_>) = open.map(|(claim, outcomes)| (*claim, outcomes)).unzip();
         if !requests.is_empty() {
-            open.into_iter().zip(self.store.claim(&requests).await?).for_each(|(open, outcomes)| *open = outcomes);
+            open.into_iter()
+                .zip(self.store.claim(&requests, prefetch).await?)
+                .for_each(|(open, outcomes)| *open = outcomes);
         }
         let mut again: Vec<(usize, Claim)> = claims
             .iter()
@@ -228,9 +260,9 @@ impl Flush {
             .collect();
         if !again.is_empty() {
             let firsts: Vec<_> = again.iter().map(|(_, claim)| claim).collect();
-            let leased = match self.store.claim_first(&firsts).await {
+            let leased = match self.store.claim_first(&firsts, prefetch).await {
                 // The idle connection had been closed, so nothing was sent.
-                Err(StoreError::Closed { .. }) => self.store.claim_first(&firsts).await?,
+                Err(StoreError::Closed { .. }) => self.store.claim_first(&firsts, prefetch).await?,
                 leased => leased?,
             };
             for ((nth, claim), leased) in again.iter_mut().zip(leased) {
@@ -242,7 +274,7 @@ impl Flush {
         }
         if !again.is_empty() {
             let requests: Vec<_> = again.iter().map(|(_, claim)| claim).collect();
-            for ((nth, _), more) in again.iter().zip(self.store.claim(&requests).await?) {
+            for ((nth, _), more) in again.iter().zip(self.store.claim(&requests, prefetch).await?) {
                 if let Some(outcomes) = outcomes.get_mut(*nth) {
                     outcomes.extend(more);
                 }
@@ -375,6 +407,7 @@ mod tests {
             lease_id: crate::ids::LeaseId(uuid::Uuid::nil()),
             attempt: 1,
             is_suspect: false,
+            segments: Default::default(),
         };
         let outcomes = vec![vec![(PartitionId(7), ClaimOutcome::Claimed(claimed, false))]];
         let claims: Vec<&Claim> = now.iter().map(|job| &job.claim).collect();

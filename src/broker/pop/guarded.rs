@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::broker::messages::meter::meter;
 use crate::store::pop::claims::{Claim, ClaimOutcomes};
+use crate::store::pop::prefetch::Prefetch;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// After repeated failures, the broker takes leases without trying a compare-and-set, for at most this many batches of
@@ -32,7 +33,12 @@ impl GuardedClaims {
 
     /// Tries to take the leases with a compare-and-set. Returns one list of outcomes per request, which is empty if the
     /// request got no lease. Returns `None` if the statement was not run or timed out on a lock.
-    pub(super) async fn claim(&self, store: &Store, requests: &[&Claim]) -> StoreResult<Option<Vec<ClaimOutcomes>>> {
+    pub(super) async fn claim(
+        &self,
+        store: &Store,
+        requests: &[&Claim],
+        prefetch: Prefetch<'_>,
+    ) -> StoreResult<Option<Vec<ClaimOutcomes>>> {
         let skip = |skips: u32| skips.checked_sub(1);
         if !self.is_on
             || !requests.iter().all(|request| request.is_plain())
@@ -40,7 +46,7 @@ impl GuardedClaims {
         {
             return Ok(None);
         }
-        let claimed = match store.claim_guarded(requests).await {
+        let claimed = match store.claim_guarded(requests, prefetch).await {
             // The idle connection had been closed, so nothing was sent.
             Err(StoreError::Closed { .. }) => return Ok(None),
             Err(error) if error.is_lock_timeout() => return Ok(None),

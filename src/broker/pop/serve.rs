@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::claim::Claims;
 use super::delivery::{self, Delivered};
 use super::response::Served;
+use super::span::ClaimedSpan;
 use super::{Deliverer, PopDelivery, PopRequest};
 use crate::broker::catalog::queues;
 use crate::broker::concurrency::memory::{Held, Purpose};
@@ -36,8 +37,7 @@ impl Deliverer {
             return Box::pin(self.serve_unordered(request, claims)).await;
         }
         claims.drop_superseded();
-        let spans = delivery::spans(&claims.spans);
-        let Segments { by_span, held, bytes } = self.reads.read(&spans).await?;
+        let Segments { by_span, held, bytes } = self.read(&mut claims.spans).await?;
         let mut delivered =
             delivery::deliver(std::mem::take(&mut claims.spans), by_span, &request.group, self.reads.bytes_max())?;
         let has_skipped = delivered.iter().any(|part| part.skipped.is_some());
@@ -75,6 +75,18 @@ impl Deliverer {
         }
         let leases = std::mem::take(&mut claims.leases);
         Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
+    }
+
+    /// Reads the segments of leased ranges, unless their claims have returned them.
+    pub(super) async fn read(&self, leased: &mut [ClaimedSpan]) -> BrokerResult<Segments> {
+        let spans = delivery::spans(leased);
+        if leased.iter().any(|span| !span.claimed.segments.is_empty()) {
+            let prefetched: Vec<_> = leased.iter_mut().map(|span| std::mem::take(&mut span.claimed.segments)).collect();
+            if let Some(segments) = self.reads.read_prefetched(&spans, &prefetched) {
+                return Ok(segments);
+            }
+        }
+        self.reads.read(&spans).await
     }
 
     pub(in crate::broker) async fn reserve_response(&self, held: Option<Held>, bytes: usize) -> BrokerResult<Held> {

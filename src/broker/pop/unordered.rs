@@ -97,7 +97,7 @@ impl Deliverer {
     pub(super) async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims) -> BrokerResult<Served> {
         let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
         let (mut delivered, held, bytes) = loop {
-            let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans)).await?;
+            let Segments { by_span, held, bytes } = self.read(&mut spans).await?;
             let delivered = delivery::deliver(spans, by_span, &request.group, self.reads.bytes_max())?;
             if delivered.iter().all(is_whole) || !std::mem::take(&mut may_hide) {
                 break (delivered, held, bytes);

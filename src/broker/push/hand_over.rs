@@ -96,6 +96,7 @@ impl<'a> HandOvers<'a> {
                 lease_id,
                 attempt: attempts[nth].1,
                 is_suspect: false,
+                segments: Default::default(),
             };
             let is_fresh = took <= LEASE_LOSS_MAX.min(Duration::from_secs(seconds.unsigned_abs()) / 10);
             if is_fresh && pop.hand_over(claimed, more) {

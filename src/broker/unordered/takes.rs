@@ -19,6 +19,8 @@ use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::reads::Reads;
+use crate::broker::messages::reads::prefetch::PrefetchPlan;
 use crate::broker::ready::group::{Readiness, Release};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::{GroupId, PartitionId};
@@ -75,9 +77,20 @@ pub struct TakeJob {
 pub struct Takes(Arc<[Batcher<Taker>]>);
 
 impl Takes {
-    pub fn new(unordered: &Unordered, ready: &ReadyIndex, returns: &LeaseReturns, waiting_max: usize) -> Takes {
+    pub fn new(
+        unordered: &Unordered,
+        ready: &ReadyIndex,
+        returns: &LeaseReturns,
+        reads: &Reads,
+        waiting_max: usize,
+    ) -> Takes {
         let bounds = Bounds { workers: 1, waiting_max, jobs_max: POPS_MAX, weight_max: MESSAGES_MAX };
-        let taker = || Taker { unordered: unordered.clone(), ready: ready.clone(), returns: returns.clone() };
+        let taker = || Taker {
+            unordered: unordered.clone(),
+            ready: ready.clone(),
+            returns: returns.clone(),
+            reads: reads.clone(),
+        };
         Takes((0..WORKERS).map(|_| Batcher::new(taker(), bounds)).collect())
     }
 
@@ -99,6 +112,7 @@ pub struct Taker {
     unordered: Unordered,
     ready: ReadyIndex,
     returns: LeaseReturns,
+    reads: Reads,
 }
 
 /// Pops of one group, with the partitions that they will try.
@@ -173,6 +187,16 @@ impl Taker {
         Some(Round { jobs, demands, queue, group, receiving, taken, waiting })
     }
 
+    fn plan_prefetch<'d>(
+        &self,
+        partitions: impl Iterator<Item = PartitionId>,
+        demands: impl Iterator<Item = &'d Demand>,
+    ) -> Option<PrefetchPlan> {
+        // A released message comes back as a first delivery in a range of its own.
+        let messages: i64 = self.ready.has_peers().then(|| demands.map(|demand| demand.messages).sum())?;
+        self.reads.plan_prefetch(partitions, messages, messages)
+    }
+
     async fn run_each(&self, rounds: Vec<Round<'_>>) -> Vec<TakeJob> {
         let rounds: Vec<_> = rounds.into_iter().map(|round| self.run_alone(round)).collect();
         stream::iter(rounds).buffer_unordered(GROUPS_MAX).concat().await
@@ -191,7 +215,10 @@ impl Taker {
     async fn run_together(&self, mut rounds: Vec<Round<'_>>) -> Vec<TakeJob> {
         rounds.sort_by_key(|round| round.only_cursor().map(|take| (take.partition, take.group)));
         let takes: Vec<_> = rounds.iter().filter_map(Round::only_cursor).collect();
-        let leased = match self.unordered.store.take_from_cursors(&takes).await {
+        let plan =
+            self.plan_prefetch(takes.iter().map(|take| take.partition), takes.iter().flat_map(|take| take.demands));
+        let prefetch = plan.as_ref().map(PrefetchPlan::cached);
+        let leased = match self.unordered.store.take_from_cursors(&takes, prefetch).await {
             // Nothing was committed, and a single round may be the cause.
             Err(StoreError::Refused { .. }) => return self.run_each(rounds).await,
             Err(error) => Err(error),
@@ -268,8 +295,17 @@ impl Taker {
         }
         let store = &self.unordered.store;
         let listed_max = if candidates.is_empty() && self.ready.has_peers() { LISTED_IF_EMPTY_MAX } else { LISTED_MAX };
+        let plan = self.plan_prefetch(candidates.iter().copied(), demands.iter());
+        let prefetch = plan.as_ref().map(PrefetchPlan::cached);
         let receive = |needs_cursors| {
-            store.receive_messages(queue.id, group.id, Search { candidates, listed_max, needs_cursors }, demands, rules)
+            store.receive_messages(
+                queue.id,
+                group.id,
+                Search { candidates, listed_max, needs_cursors },
+                demands,
+                rules,
+                prefetch,
+            )
         };
         let mut takings = match receive(true).await {
             Err(error) if error.is_conflict() || error.is_lock_timeout() => receive(true).await?,
@@ -298,9 +334,11 @@ impl Taker {
             return Ok(Takings::default());
         }
         let store = &self.unordered.store;
-        let takings = match store.take_messages(queue.id, group.id, candidates, demands).await {
+        let plan = self.plan_prefetch(candidates.iter().copied(), demands.iter());
+        let prefetch = plan.as_ref().map(PrefetchPlan::cached);
+        let takings = match store.take_messages(queue.id, group.id, candidates, demands, prefetch).await {
             Err(error) if error.is_conflict() || error.is_lock_timeout() => {
-                store.take_messages(queue.id, group.id, candidates, demands).await?
+                store.take_messages(queue.id, group.id, candidates, demands, prefetch).await?
             }
             takings => takings?,
         };

@@ -17,6 +17,7 @@ use uuid::Uuid;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult, Timed};
+use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{PositionalRow, compact, positional_row, variant};
 
 /// A partition counts as stuck once the same message has been delivered this often. Deliveries that ended with a
@@ -68,6 +69,7 @@ pub struct Claimed {
     /// Whether the lease holds a single message that keeps failing or has almost reached `maxDeliveries`. It is
     /// delivered alone, so that if this delivery fails too, no other message can be the cause.
     pub is_suspect: bool,
+    pub segments: Prefetched,
 }
 
 /// A message that must be dead-lettered because it has reached `maxDeliveries` without an ack.
@@ -109,11 +111,12 @@ pub enum ClaimOutcome {
 pub type ClaimOutcomes = Vec<(PartitionId, ClaimOutcome)>;
 
 /// The variant of the claim statement for these options.
-pub(in crate::store) fn claim_sql(is_delayed: bool, is_counted: bool) -> &'static str {
-    static VARIANTS: [OnceLock<String>; 4] = [const { OnceLock::new() }; 4];
+pub(in crate::store) fn claim_sql(is_delayed: bool, is_counted: bool) -> &'static ClaimSql {
+    static VARIANTS: [OnceLock<ClaimSql>; 4] = [const { OnceLock::new() }; 4];
     VARIANTS[usize::from(is_delayed) * 2 + usize::from(is_counted)].get_or_init(|| {
         let variables = [("delayed", is_delayed), ("counted", is_counted)];
-        compact(&variant(include_str!("sql/claim.sql"), &variables))
+        let sql = compact(&variant(include_str!("sql/claim.sql"), &variables));
+        ClaimSql::new(&sql, " FROM candidates", "($1::bigint[])[ord], first, last")
     })
 }
 
@@ -122,19 +125,24 @@ impl Store {
     /// cursors, and fails if a cursor occurs twice.
     ///
     /// The commit is asynchronous, because a lease that is lost in a database crash only causes a redelivery.
-    pub async fn claim(&self, requests: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
+    pub async fn claim(&self, requests: &[&Claim], prefetch: Prefetch<'_>) -> StoreResult<Vec<ClaimOutcomes>> {
         let is_counted = requests.iter().any(|request| request.deliveries_max > 0);
-        let mut outcomes = self.run_claim(requests, is_counted).await?;
+        let mut outcomes = self.run_claim(requests, is_counted, prefetch).await?;
         if !is_counted && outcomes.iter().flatten().any(|(_, outcome)| matches!(outcome, ClaimOutcome::SuspectNext)) {
             Box::pin(self.claim_redeliveries(requests, &mut outcomes)).await?;
         }
         Ok(outcomes)
     }
 
-    pub(super) async fn run_claim(&self, requests: &[&Claim], is_counted: bool) -> StoreResult<Vec<ClaimOutcomes>> {
-        match run(&self.claims, requests, is_counted).await {
+    pub(super) async fn run_claim(
+        &self,
+        requests: &[&Claim],
+        is_counted: bool,
+        prefetch: Prefetch<'_>,
+    ) -> StoreResult<Vec<ClaimOutcomes>> {
+        match run(&self.claims, requests, is_counted, prefetch).await {
             // The pool does not test connections before use, so this one may have been closed while it was idle.
-            Err(StoreError::Closed { .. }) => run(&self.claims, requests, is_counted).await,
+            Err(StoreError::Closed { .. }) => run(&self.claims, requests, is_counted, prefetch).await,
             claimed => claimed,
         }
     }
@@ -144,11 +152,12 @@ async fn run<'e>(
     executor: impl PgExecutor<'e>,
     requests: &[&Claim],
     is_counted: bool,
+    prefetch: Prefetch<'_>,
 ) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
     reject_duplicate_cursors(each().map(|(r, _, (partition, _))| (*partition, r.group)).collect())?;
     let is_delayed = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
-    let mut query = sqlx::query(claim_sql(is_delayed, is_counted))
+    let mut query = sqlx::query(claim_sql(is_delayed, is_counted).text(prefetch))
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
         .bind(each().map(|(_, _, (_, lease_id))| lease_id.0).collect::<Vec<Uuid>>())
         .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
@@ -170,16 +179,22 @@ async fn run<'e>(
             .bind(each().map(|(r, ..)| r.by_label).collect::<Vec<bool>>());
     }
     let read = |row: PgRow| {
-        let expiries = if is_counted { ExpiryColumns::decode_last(&row)? } else { ExpiryColumns::default() };
-        Ok((CandidateRow::from_row(&row)?, expiries))
+        let expiries = if is_counted {
+            ExpiryColumns::decode_at(&row, CandidateRow::COLUMNS.len())?
+        } else {
+            ExpiryColumns::default()
+        };
+        Ok((CandidateRow::from_row(&row)?, expiries, Prefetched::of(&row)?))
     };
-    let mut rows = query.try_map(read).fetch_all(executor).timed("claiming").await?;
-    rows.sort_unstable_by_key(|(row, _)| row.ord);
+    let mut rows = query.bind_prefetch(prefetch).try_map(read).fetch_all(executor).timed("claiming").await?;
+    rows.sort_unstable_by_key(|(row, ..)| row.ord);
     let mut rows = rows.into_iter();
     let outcomes = |request: &Claim| {
         let asked = request.candidates.iter().zip(rows.by_ref());
         asked
-            .map(|(&(partition, lease_id), (row, expiry))| (partition, row.outcome(expiry, partition, lease_id)))
+            .map(|(&(partition, lease_id), (row, expiry, segments))| {
+                (partition, row.outcome(expiry, segments, partition, lease_id))
+            })
             .collect()
     };
     Ok(requests.iter().copied().map(outcomes).collect())
@@ -232,7 +247,13 @@ positional_row! {
 }
 
 impl CandidateRow {
-    fn outcome(self, expiry: ExpiryColumns, partition: PartitionId, lease_id: LeaseId) -> ClaimOutcome {
+    fn outcome(
+        self,
+        expiry: ExpiryColumns,
+        segments: Prefetched,
+        partition: PartitionId,
+        lease_id: LeaseId,
+    ) -> ClaimOutcome {
         let (Some(name), Some(end)) = (self.name, self.last_offset.map(Offset)) else { return ClaimOutcome::Gone };
         let (Some(committed), Some(first)) = (self.committed.map(Offset), self.first.map(Offset)) else {
             return ClaimOutcome::NoCursor;
@@ -240,7 +261,7 @@ impl CandidateRow {
         if let Some(last) = self.last.map(Offset) {
             let attempt = self.attempt.unwrap_or(1);
             let is_suspect = expiry.is_suspect;
-            let claimed = Claimed { partition, name, committed, first, last, lease_id, attempt, is_suspect };
+            let claimed = Claimed { partition, name, committed, first, last, lease_id, attempt, is_suspect, segments };
             ClaimOutcome::Claimed(claimed, end > last)
         } else if let Some(lease) = expiry.exhausted_lease.filter(|_| self.locked) {
             // Report that the message has reached `maxDeliveries` only if this statement got the cursor's row lock.

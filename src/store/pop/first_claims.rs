@@ -1,14 +1,20 @@
 //! A consumer group's first pop from a partition, which creates the cursor and the lease in one statement.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
+use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
-use crate::store::statement::{positional_row, sql_file};
+use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
+use crate::store::statement::{PositionalRow, positional_row, sql_file};
+
+static SQL: LazyLock<ClaimSql> =
+    LazyLock::new(|| ClaimSql::new(sql_file!("first_claim"), " FROM results", "id, first, last"));
 
 impl Claim {
     /// Whether the statement that creates a cursor can also lease its messages. It cannot handle delays or conflation.
@@ -36,7 +42,7 @@ positional_row! {
 impl FirstClaimRow {
     /// Returns the index of the pop and the lease that this row describes. Returns `None` for the other kind of row,
     /// which only confirms that a cursor was inserted.
-    fn into_lease(self) -> Option<(usize, ClaimOutcome)> {
+    fn into_lease(self, segments: Prefetched) -> Option<(usize, ClaimOutcome)> {
         let claimed = Claimed {
             partition: PartitionId(self.id),
             name: self.name?,
@@ -46,6 +52,7 @@ impl FirstClaimRow {
             lease_id: LeaseId(self.worker_id?),
             attempt: 1,
             is_suspect: false,
+            segments,
         };
         Some((usize::try_from(self.request?).ok()?, ClaimOutcome::Claimed(claimed, self.last_offset > self.last)))
     }
@@ -63,7 +70,7 @@ impl Store {
     /// leases messages in the same statement. No cursor may occur twice.
     ///
     /// Returns the leased partitions of each request. The caller must try the other partitions with [`Store::claim`].
-    pub async fn claim_first(&self, firsts: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
+    pub async fn claim_first(&self, firsts: &[&Claim], prefetch: Prefetch<'_>) -> StoreResult<Vec<ClaimOutcomes>> {
         let mut each: Vec<_> = firsts
             .iter()
             .zip(0_i32..)
@@ -72,7 +79,7 @@ impl Store {
             })
             .collect();
         each.sort_unstable_by_key(|(first, _, _, (partition, _))| (*partition, first.group));
-        let rows: Vec<FirstClaimRow> = sqlx::query_as(sql_file!("first_claim"))
+        let rows = sqlx::query(SQL.text(prefetch))
             .bind(each.iter().map(|(first, ..)| first.group.0).collect::<Vec<i32>>())
             .bind(each.iter().map(|(_, _, _, (partition, _))| partition.0).collect::<Vec<i64>>())
             .bind(each.iter().map(|(_, _, _, (_, lease_id))| lease_id.0).collect::<Vec<Uuid>>())
@@ -82,6 +89,8 @@ impl Store {
             .bind(each.iter().map(|(first, ..)| first.partitions_max).collect::<Vec<i64>>())
             .bind(each.iter().map(|(first, ..)| first.lease_seconds as f64).collect::<Vec<f64>>())
             .bind(each.iter().map(|(first, ..)| first.is_leasing()).collect::<Vec<bool>>())
+            .bind_prefetch(prefetch)
+            .try_map(|row: PgRow| <(FirstClaimRow, Prefetched)>::decode_at(&row, 0))
             .fetch_all(&self.claims)
             .timed("seeding cursors")
             .await?;
@@ -89,9 +98,9 @@ impl Store {
         let mut leased: Vec<ClaimOutcomes> = firsts.iter().map(|_| Vec::new()).collect();
         // The statement first returns the leases that it plans to grant, and then the cursors that it inserted. A lease
         // is valid only if its cursor was inserted.
-        for row in rows {
+        for (row, segments) in rows {
             let (partition, group) = (PartitionId(row.id), GroupId(row.group_id));
-            if let Some(lease) = row.into_lease() {
+            if let Some(lease) = row.into_lease(segments) {
                 intended.insert((partition, group), lease);
             } else if let Some((request, outcome)) = intended.remove(&(partition, group))
                 && let Some(leased) = leased.get_mut(request)

@@ -3,15 +3,21 @@
 //! The statement succeeds only if the cursor has no lease or retry delay, and the next message exists. It then has the
 //! same effect as the slower statement in `claims.rs`. If it fails, it changes nothing and reports no reason.
 
+use std::sync::LazyLock;
+
 use crate::ids::{Offset, PartitionId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::pop::claims::{Claim, ClaimOutcome, Claimed};
+use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::row_addresses::{HotRow, RowAddress};
 use crate::store::statement::{Parameters, positional_row, sql_file};
 
 /// An upper estimate of the bytes that one cursor adds to the parameters.
 const ROW_BYTES: usize = 128;
+
+static SQL: LazyLock<ClaimSql> =
+    LazyLock::new(|| ClaimSql::new(sql_file!("claim_guarded"), "", "c.partition_id, c.committed + 1, c.batch_end"));
 
 positional_row! {
     struct LeasedRow {
@@ -41,7 +47,11 @@ impl Claim {
 impl Store {
     /// Tries to lease one partition for each request, in one statement that commits asynchronously. Every request must
     /// satisfy `is_plain`, and no cursor may occur twice. A result is `None` if no lease was taken, for any reason.
-    pub async fn claim_guarded(&self, requests: &[&Claim]) -> StoreResult<Vec<Option<(PartitionId, ClaimOutcome)>>> {
+    pub async fn claim_guarded(
+        &self,
+        requests: &[&Claim],
+        prefetch: Prefetch<'_>,
+    ) -> StoreResult<Vec<Option<(PartitionId, ClaimOutcome)>>> {
         let each = || {
             requests
                 .iter()
@@ -55,12 +65,13 @@ impl Store {
             .array(each().map(|(r, partition, _)| self.addresses.get(HotRow::Cursor(partition, r.group))))
             .array(each().map(|(.., lease_id)| lease_id.0))
             .array(each().map(|(r, ..)| r.messages_max))
-            .array(each().map(|(r, ..)| r.lease_seconds as f64));
+            .array(each().map(|(r, ..)| r.lease_seconds as f64))
+            .bind_prefetch(prefetch);
         let mut connection = self.claims.checkout().await.during("claiming")?;
-        let rows: Vec<LeasedRow> =
-            parameters.fetch(sql_file!("claim_guarded"), &mut connection).timed("claiming").await?;
+        let rows: Vec<(LeasedRow, Prefetched)> =
+            parameters.fetch(SQL.text(prefetch), &mut connection).timed("claiming").await?;
         let mut outcomes = vec![None; requests.len()];
-        for row in rows {
+        for (row, segments) in rows {
             let nth = usize::try_from(row.ord - 1).unwrap_or(usize::MAX);
             let (Some(request), Some(outcome)) = (requests.get(nth), outcomes.get_mut(nth)) else { continue };
             let Some(&(partition, lease_id)) = request.candidates.first() else { continue };
@@ -76,6 +87,7 @@ impl Store {
                 lease_id,
                 attempt: row.attempts,
                 is_suspect: false,
+                segments,
             };
             *outcome = Some((partition, ClaimOutcome::Claimed(claimed, row.has_more)));
         }

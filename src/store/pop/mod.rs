@@ -5,4 +5,5 @@ pub mod claims;
 pub mod first_claims;
 mod guarded;
 pub mod leases;
+pub mod prefetch;
 mod redeliveries;

@@ -46,7 +46,7 @@ impl Store {
             return Ok(());
         }
         let rests: Vec<&Claim> = rests.iter().collect();
-        match self.run_claim(&rests, true).await {
+        match self.run_claim(&rests, true, None).await {
             Ok(claimed) => {
                 open.into_iter().zip(claimed).for_each(|(outcomes, more)| outcomes.extend(more));
                 Ok(())

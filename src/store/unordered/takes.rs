@@ -1,6 +1,7 @@
 //! Leases messages of an unordered queue to many pops with one call of `queen.take_messages`, or of
 //! `queen.receive_messages` if they are receives.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
@@ -14,6 +15,7 @@ use crate::store::catalog::groups::seed_cursors;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::partition_pages::descending_page;
 use crate::store::pop::claims::Claimed;
+use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{PositionalRow, positional_row, sql_file};
 
 const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
@@ -23,6 +25,21 @@ const SEED_AND_TAKE: &str = concat!(
     seed_cursors!("$2::int, unnest($11::bigint[])", "true"),
     "SELECT * FROM queen.take_messages((SELECT $1::int FROM seeded HAVING count(*) >= 0), $2, $3, $4, $5, $6, $7, $8, $9, $10)"
 );
+const RECEIVE: &str = concat!(
+    "SELECT * FROM queen.receive_messages($1, $2, $3, \
+       (SELECT CASE WHEN count(*) BETWEEN 1 AND $13 THEN array_agg(id) ELSE '{}' END FROM ",
+    descending_page!("$1", "NULL::text", "$13 + 1", "$14"),
+    "), $4, $5, $6, $7, $8, $9, $10, $11, $12)"
+);
+
+/// Redeliveries are not prefetched, because they come one per row, and each would repeat its segment.
+const NEW_RANGE: &str = "CASE WHEN kind IN ('leased', 'alone') AND attempt = 1 THEN partition END, first, last";
+static TAKE_SQL: LazyLock<[ClaimSql; 2]> =
+    LazyLock::new(|| [TAKE, SEED_AND_TAKE].map(|sql| ClaimSql::new(sql, " FROM queen.take_messages", NEW_RANGE)));
+static CURSORS_SQL: LazyLock<ClaimSql> =
+    LazyLock::new(|| ClaimSql::new(sql_file!("take_from_cursors"), " FROM (SELECT *,", NEW_RANGE));
+static RECEIVE_SQL: LazyLock<ClaimSql> =
+    LazyLock::new(|| ClaimSql::new(RECEIVE, " FROM queen.receive_messages", NEW_RANGE));
 
 /// What one pop asks to lease.
 #[derive(Clone, Copy, Debug)]
@@ -124,10 +141,12 @@ positional_row! {
     }
 }
 
-fn decode_received(row: &PgRow) -> sqlx::Result<(TakeRow, ReceiveTimes)> {
+type ResultRow = (TakeRow, Prefetched);
+
+fn decode_received(row: &PgRow) -> sqlx::Result<(ResultRow, ReceiveTimes)> {
     let micros = |at: Option<DateTime<Utc>>| at.unwrap_or_default().timestamp_micros();
     let TimesRow { first_received, at } = TimesRow::decode_at(row, TakeRow::COLUMNS.len())?;
-    Ok((TakeRow::decode_at(row, 0)?, ReceiveTimes { first_micros: micros(first_received), now_micros: micros(at) }))
+    Ok((ResultRow::decode_at(row, 0)?, ReceiveTimes { first_micros: micros(first_received), now_micros: micros(at) }))
 }
 
 impl Store {
@@ -139,6 +158,7 @@ impl Store {
         group: GroupId,
         partitions: &[PartitionId],
         demands: &[Demand],
+        prefetch: Prefetch<'_>,
     ) -> StoreResult<Takings> {
         let reaper = self.ids().unordered_lease();
         let column = |value: fn(&Demand) -> i64| -> Vec<i32> {
@@ -146,7 +166,7 @@ impl Store {
         };
         let untried = partitions.iter().filter(|partition| self.created.note_try(**partition, group));
         let untried: Vec<i64> = untried.map(|partition| partition.0).collect();
-        let mut query = sqlx::query_as(if untried.is_empty() { TAKE } else { SEED_AND_TAKE })
+        let mut query = sqlx::query(TAKE_SQL[usize::from(!untried.is_empty())].text(prefetch))
             .bind(queue.0)
             .bind(group.0)
             .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
@@ -160,19 +180,24 @@ impl Store {
         if !untried.is_empty() {
             query = query.bind(untried);
         }
-        let rows: Vec<TakeRow> = query.fetch_all(&self.claims).timed("claiming").await?;
+        let query = query.bind_prefetch(prefetch).try_map(|row: PgRow| ResultRow::decode_at(&row, 0));
+        let rows = query.fetch_all(&self.claims).timed("claiming").await?;
         Ok(takings_of(rows.into_iter().map(|row| (row, ReceiveTimes::default())), demands, reaper))
     }
 
     /// Like [`Store::take_messages`], for many cursors in one statement. It waits for locked cursors, so `takes` must
     /// be sorted by partition and group. It creates no cursors.
-    pub async fn take_from_cursors(&self, takes: &[CursorTake<'_>]) -> StoreResult<Vec<Takings>> {
+    pub async fn take_from_cursors(
+        &self,
+        takes: &[CursorTake<'_>],
+        prefetch: Prefetch<'_>,
+    ) -> StoreResult<Vec<Takings>> {
         let reapers: Vec<LeaseId> = takes.iter().map(|_| self.ids().unordered_lease()).collect();
         let demands = || takes.iter().flat_map(|take| take.demands);
         let column = |value: fn(&Demand) -> i64| -> Vec<i32> {
             demands().map(|demand| i32::try_from(value(demand)).unwrap_or(i32::MAX)).collect()
         };
-        let rows: Vec<(i64, TakeRow)> = sqlx::query(sql_file!("take_from_cursors"))
+        let rows: Vec<(i64, ResultRow)> = sqlx::query(CURSORS_SQL.text(prefetch))
             .bind(takes.iter().map(|take| take.queue.0).collect::<Vec<_>>())
             .bind(takes.iter().map(|take| take.group.0).collect::<Vec<_>>())
             .bind(takes.iter().map(|take| take.partition.0).collect::<Vec<_>>())
@@ -184,7 +209,8 @@ impl Store {
             .bind(column(|demand| demand.partitions))
             .bind(column(|demand| demand.shares))
             .bind(demands().map(|demand| demand.is_empty).collect::<Vec<_>>())
-            .try_map(|row: PgRow| Ok((row.try_get(0)?, TakeRow::decode_at(&row, 1)?)))
+            .bind_prefetch(prefetch)
+            .try_map(|row: PgRow| Ok((row.try_get(0)?, ResultRow::decode_at(&row, 1)?)))
             .fetch_all(&self.claims)
             .timed("claiming")
             .await?;
@@ -204,31 +230,28 @@ impl Store {
         search: Search<'_>,
         demands: &[Demand],
         rules: Receiving,
+        prefetch: Prefetch<'_>,
     ) -> StoreResult<Takings> {
         let reaper = self.ids().unordered_lease();
-        let rows = sqlx::query(concat!(
-            "SELECT * FROM queen.receive_messages($1, $2, $3, \
-               (SELECT CASE WHEN count(*) BETWEEN 1 AND $13 THEN array_agg(id) ELSE '{}' END FROM ",
-            descending_page!("$1", "NULL::text", "$13 + 1", "$14"),
-            "), $4, $5, $6, $7, $8, $9, $10, $11, $12)"
-        ))
-        .bind(queue.0)
-        .bind(group.0)
-        .bind(search.candidates.iter().map(|partition| partition.0).collect::<Vec<_>>())
-        .bind(reaper.0)
-        .bind(demands.iter().map(|demand| demand.lease.0).collect::<Vec<_>>())
-        .bind(demands.iter().map(|demand| demand.seconds as f64).collect::<Vec<_>>())
-        .bind(demands.iter().map(|demand| i32::try_from(demand.messages).unwrap_or(i32::MAX)).collect::<Vec<_>>())
-        .bind(rules.in_order)
-        .bind(rules.redrive.map(|(target, _)| target.0))
-        .bind(rules.redrive.map(|(_, receives_max)| receives_max))
-        .bind(search.needs_cursors)
-        .bind(!rules.is_long_poll)
-        .bind(search.listed_max)
-        .bind(self.has_old_versions())
-        .fetch_all(&self.claims)
-        .timed("claiming")
-        .await?;
+        let rows = sqlx::query(RECEIVE_SQL.text(prefetch))
+            .bind(queue.0)
+            .bind(group.0)
+            .bind(search.candidates.iter().map(|partition| partition.0).collect::<Vec<_>>())
+            .bind(reaper.0)
+            .bind(demands.iter().map(|demand| demand.lease.0).collect::<Vec<_>>())
+            .bind(demands.iter().map(|demand| demand.seconds as f64).collect::<Vec<_>>())
+            .bind(demands.iter().map(|demand| i32::try_from(demand.messages).unwrap_or(i32::MAX)).collect::<Vec<_>>())
+            .bind(rules.in_order)
+            .bind(rules.redrive.map(|(target, _)| target.0))
+            .bind(rules.redrive.map(|(_, receives_max)| receives_max))
+            .bind(search.needs_cursors)
+            .bind(!rules.is_long_poll)
+            .bind(search.listed_max)
+            .bind(self.has_old_versions())
+            .bind_prefetch(prefetch)
+            .fetch_all(&self.claims)
+            .timed("claiming")
+            .await?;
         let rows = rows.iter().map(decode_received).collect::<Result<Vec<_>, _>>().during("claiming")?;
         Ok(takings_of(rows, demands, reaper))
     }
@@ -244,14 +267,18 @@ impl Store {
     }
 }
 
-fn takings_of(rows: impl IntoIterator<Item = (TakeRow, ReceiveTimes)>, demands: &[Demand], reaper: LeaseId) -> Takings {
+fn takings_of(
+    rows: impl IntoIterator<Item = (ResultRow, ReceiveTimes)>,
+    demands: &[Demand],
+    reaper: LeaseId,
+) -> Takings {
     let mut takings = Takings { leased: vec![Vec::new(); demands.len()], ..Takings::default() };
-    for (row, times) in rows {
+    for ((row, segments), times) in rows {
         let partition = PartitionId(row.partition.unwrap_or_default());
         match row.kind.as_str() {
             "stale" => takings.is_stale = true,
             "timer_due" => takings.is_timer_due = true,
-            "redrive" => add_range(&mut takings.redrives, row, times, partition, reaper),
+            "redrive" => add_range(&mut takings.redrives, (row, segments), times, partition, reaper),
             "exhausted" => takings.exhausted = Some(reaper),
             "blocked" => takings.blocked.push(partition),
             "no_cursor" => takings.without_cursor.push(partition),
@@ -262,7 +289,7 @@ fn takings_of(rows: impl IntoIterator<Item = (TakeRow, ReceiveTimes)>, demands: 
             _ => {
                 let nth = usize::try_from(row.pop.unwrap_or_default() - 1).unwrap_or(usize::MAX);
                 if let Some((ranges, demand)) = takings.leased.get_mut(nth).zip(demands.get(nth)) {
-                    add_range(ranges, row, times, partition, demand.lease);
+                    add_range(ranges, (row, segments), times, partition, demand.lease);
                 }
             }
         }
@@ -271,14 +298,21 @@ fn takings_of(rows: impl IntoIterator<Item = (TakeRow, ReceiveTimes)>, demands: 
 }
 
 /// Redelivered messages arrive one per row. Neighbours are merged, so that their segment is read once.
-fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partition: PartitionId, lease_id: LeaseId) {
+fn add_range(
+    ranges: &mut Vec<Range>,
+    (row, segments): ResultRow,
+    times: ReceiveTimes,
+    partition: PartitionId,
+    lease_id: LeaseId,
+) {
     let (first, last) = (Offset(row.first.unwrap_or_default()), Offset(row.last.unwrap_or_default()));
     let attempt = row.attempt.unwrap_or(1);
     match ranges.last_mut() {
         Some((range, earlier))
             if (range.partition, range.last.next(), range.attempt, *earlier) == (partition, first, attempt, times) =>
         {
-            range.last = last
+            range.last = last;
+            range.segments.append(&segments);
         }
         _ => ranges.push((
             Claimed {
@@ -290,6 +324,7 @@ fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partiti
                 lease_id,
                 attempt,
                 is_suspect: row.kind == "alone",
+                segments,
             },
             times,
         )),

@@ -60,7 +60,9 @@ made AS (
     SELECT k.* FROM (SELECT array_agg(id) AS ids, array_agg(group_id) AS groups FROM taken) a,
       queen.lock_cursor_keys(a.ids, a.groups) k)
   ORDER BY id, group_id ON CONFLICT DO NOTHING
-  RETURNING partition_id, group_id, batch_end)
-SELECT id, group_id, request, name, committed, first, last, last_offset, worker_id FROM taken WHERE last IS NOT NULL
-UNION ALL
-SELECT partition_id, group_id, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM made WHERE batch_end IS NOT NULL
+  RETURNING partition_id, group_id, batch_end),
+results AS (
+  SELECT id, group_id, request, name, committed, first, last, last_offset, worker_id FROM taken WHERE last IS NOT NULL
+  UNION ALL
+  SELECT partition_id, group_id, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM made WHERE batch_end IS NOT NULL)
+SELECT * FROM results
