@@ -92,6 +92,9 @@ ALTER TABLE queen.unread_expiries REPLICA IDENTITY FULL;
 CREATE INDEX queues_paused ON queen.queues (paused_at) WHERE paused_at IS NOT NULL;
 ALTER TABLE queen.stats ADD COLUMN check_at timestamptz;
 
+-- One broker at a time recomputes the statistics of a queue.
+ALTER TABLE queen.stats ADD COLUMN summed_by uuid, ADD COLUMN summing_at timestamptz;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/ack/functions/last_errors.sql

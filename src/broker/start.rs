@@ -188,7 +188,7 @@ impl Broker {
                 require_grant: config.state.quotas.require_grant,
             },
         };
-        let snapshots = Statistics::new(store.clone(), activity.clone(), statistics.clone());
+        let snapshots = Statistics::new(store.clone(), ready.clone(), activity.clone(), statistics.clone());
         let minutes = Minutes {
             store: store.clone(),
             activity: activity.clone(),

@@ -4,7 +4,9 @@
 //! this broker saw a change. One broker also recomputes the next few queues in id order, so that every queue is
 //! eventually covered. A queue with many partitions needs several updates, and keeps its old snapshot meanwhile.
 
-use std::collections::{BTreeSet, VecDeque};
+mod sharing;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +16,7 @@ use tokio::sync::Mutex;
 use super::counters::Activity;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::ready::ReadyIndex;
 use crate::config::StatisticsConfig;
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
@@ -60,6 +63,7 @@ pub struct Refreshed {
 #[derive(Clone, Debug)]
 pub struct Statistics {
     store: Store,
+    ready: ReadyIndex,
     activity: Arc<Activity>,
     work: Arc<Mutex<Work>>,
     config: Arc<StatisticsConfig>,
@@ -71,6 +75,8 @@ struct Work {
     /// so that it is not lost if the query is cancelled.
     changed: VecDeque<QueueId>,
     known: BTreeSet<QueueId>,
+    /// The changed queues that another broker recomputes, each with a time after its last change here.
+    elsewhere: BTreeMap<QueueId, Instant>,
     /// The consumer groups that have changed. Their queues still have to be looked up and added to `changed`.
     groups: BTreeSet<GroupId>,
     /// The large queues whose statistics are being recomputed, page by page, because they changed.
@@ -140,8 +146,8 @@ fn millis(span: Duration) -> i64 {
 }
 
 impl Statistics {
-    pub fn new(store: Store, activity: Arc<Activity>, config: Arc<StatisticsConfig>) -> Statistics {
-        Statistics { store, activity, work: Arc::default(), config }
+    pub fn new(store: Store, ready: ReadyIndex, activity: Arc<Activity>, config: Arc<StatisticsConfig>) -> Statistics {
+        Statistics { store, ready, activity, work: Arc::default(), config }
     }
 
     /// The interval between two updates of the queue statistics.
@@ -168,6 +174,7 @@ impl Statistics {
     pub async fn cycle(&self) -> BrokerResult<()> {
         let mut work = self.work.lock().await;
         self.collect_changed(&mut work).await?;
+        self.share_changed(&mut work).await?;
         self.sum_changed(&mut work, CYCLE_PARTITIONS_MAX).await?;
         let interval_ms = millis(self.config.interval());
         // Accept 90% of the interval as elapsed. Otherwise a slightly early call would skip a whole interval.
@@ -193,6 +200,7 @@ impl Statistics {
     pub async fn freshen_after(&self, interval: Duration) -> BrokerResult<()> {
         // Wait for an update in progress, so that the caller sees its results. On a timeout, serve the old statistics.
         let Ok(mut work) = with_lock_timeout(self.work.lock()).await else { return Ok(()) };
+        work.recall();
         let is_behind = self.activity.is_stale() || !work.changed.is_empty() || !work.groups.is_empty();
         if !is_behind || work.freshened.is_some_and(|at| at.elapsed() < interval) {
             return Ok(());

@@ -5,6 +5,7 @@ pub mod consumers;
 pub mod group_minutes;
 pub mod growth;
 pub mod minutes;
+mod sharing;
 pub mod sizes;
 pub mod snapshots;
 pub mod watched_queues;
