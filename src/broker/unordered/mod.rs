@@ -73,7 +73,8 @@ impl Unordered {
 pub fn announcements(changes: &DeliveryChanges) -> impl Iterator<Item = (PartitionId, Change)> + use<> {
     let leases: BTreeSet<(PartitionId, GroupId, _)> =
         changes.actions.iter().map(|(key, _)| (key.partition, key.group, key.lease_id)).collect();
-    leases.into_iter().map(|(partition, group, lease)| {
-        (partition, Change { group, holder: Some(LeaseId(lease)), release: Some(Release::Redeliver) })
+    let release = (!changes.wakes_nobody).then_some(Release::Redeliver);
+    leases.into_iter().map(move |(partition, group, lease)| {
+        (partition, Change { group, holder: Some(LeaseId(lease)), release })
     })
 }

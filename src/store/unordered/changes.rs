@@ -46,6 +46,8 @@ pub enum Action {
 pub struct DeliveryChanges {
     pub actions: Vec<(DeliveryKey, Action)>,
     pub letters: Vec<FiledLetter>,
+    /// Whether the changes make no message deliverable, so that no pop needs to be woken.
+    pub wakes_nobody: bool,
     /// The new last errors of postponed messages, by their index in `actions`.
     pub errors: BTreeMap<usize, LastError>,
 }

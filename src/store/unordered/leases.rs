@@ -31,6 +31,8 @@ pub struct LeasedMessage {
     pub retry_backoff: f64,
     pub retry_delay_max: i32,
     pub dead_letters: bool,
+    /// Whether other messages may wait for this one: for its slot, its FIFO group, or their own last delivery.
+    pub is_awaited: bool,
 }
 
 /// Why messages leave a lease without being named by an ack.
