@@ -74,7 +74,7 @@ pub fn announcements(changes: &DeliveryChanges) -> impl Iterator<Item = (Partiti
     let leases: BTreeSet<(PartitionId, GroupId, _)> =
         changes.actions.iter().map(|(key, _)| (key.partition, key.group, key.lease_id)).collect();
     let release = (!changes.wakes_nobody).then_some(Release::Redeliver);
-    leases.into_iter().map(move |(partition, group, lease)| {
-        (partition, Change { group, holder: Some(LeaseId(lease)), release })
-    })
+    leases
+        .into_iter()
+        .map(move |(partition, group, lease)| (partition, Change { group, holder: Some(LeaseId(lease)), release }))
 }

@@ -130,7 +130,8 @@ impl Unordered {
                 continuing.insert((message.key.partition, message.key.lease_id));
             }
         }
-        plan.changes.wakes_nobody = deciding.iter().all(|(nth, item)| signal_of(item).is_none() && !messages[*nth].is_awaited);
+        plan.changes.wakes_nobody =
+            deciding.iter().all(|(nth, item)| signal_of(item).is_none() && !messages[*nth].is_awaited);
         let applied = |nth: usize| {
             let LeasedMessage { key, queue, .. } = *messages[nth];
             let ends_lease = !continuing.contains(&(key.partition, key.lease_id));

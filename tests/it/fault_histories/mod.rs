@@ -1,4 +1,4 @@
-//! Random histories of producers, consumers and an operator on one or two brokers, while connections, database sessions
+//! Random histories of producers, consumers and an operator on one to three brokers, while connections, database sessions
 //! and brokers fail, pause and recover. The clients record every request and response. At the end the faults stop,
 //! every group consumes its backlog, and a checker compares the record with what is stored (invariants I1 to I13).
 //!
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 use self::clients::Clients;
 use self::judge::Judge;
-use self::plan::Plan;
+use self::plan::{Plan, THREE_BROKER_SEEDS};
 use self::stage::Stage;
 use self::story::Story;
 use crate::harness::number;
@@ -95,12 +95,21 @@ async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_fails_nothing_is_lost_doubled_or_left_waiting() {
+    run_stages(0, STAGES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_brokers_survive_kills_and_lost_notifications() {
+    run_stages(THREE_BROKER_SEEDS, 3).await;
+}
+
+async fn run_stages(lowest_seed: u64, stages: u64) {
     let seconds = number("REGENT_IT_SECONDS");
     let (first, stages) = match (number("REGENT_IT_SEED"), seconds) {
         (Some(seed), _) => (seed, 1),
-        (None, Some(_)) => (rand::random_range(0..1_000_000_000), STAGES),
+        (None, Some(_)) => (lowest_seed + rand::random_range(0..1_000_000_000_u64), stages),
         // By default, run one fixed seed on each setup.
-        (None, None) => (0, STAGES),
+        (None, None) => (lowest_seed, stages),
     };
     let end = Instant::now() + Duration::from_secs(seconds.filter(|_| stages > 1).unwrap_or(0));
     let (told, broken): (Vec<usize>, Vec<Vec<Broken>>) =

@@ -117,11 +117,17 @@ pub enum Place {
     Crashing,
     /// Two brokers on the shared server.
     Usual,
+    /// Three brokers on the shared server. Every history kills brokers, and loses notifications from start to end.
+    Three,
 }
+
+/// The seeds from this number to its double run on [`Place::Three`].
+pub const THREE_BROKER_SEEDS: u64 = 6_000_000_000;
 
 impl Place {
     pub fn of(seed: u64) -> Place {
         match seed % 6 {
+            _ if (THREE_BROKER_SEEDS..2 * THREE_BROKER_SEEDS).contains(&seed) => Place::Three,
             0 => Place::Alone,
             1 => Place::Crashing,
             _ => Place::Usual,
@@ -172,6 +178,10 @@ impl Plan {
         let mut faults: Vec<Fault> = FAULTS.choose_multiple(&mut rng, faults).copied().collect();
         if Place::of(seed) == Place::Crashing && rng.random_bool(0.7) {
             faults.push(Fault::CrashServer);
+        }
+        if Place::of(seed) == Place::Three {
+            faults.truncate(1);
+            faults.insert(0, Fault::KillBroker);
         }
         let mut operations: Vec<Operation> = OPERATIONS.choose_multiple(&mut rng, operations).copied().collect();
         if let Ok(wanted) = std::env::var("REGENT_IT_EVENTS") {

@@ -56,7 +56,12 @@ impl Stage {
             _ => (Database::migrated().await, None),
         };
         let mut nodes = Vec::new();
-        for broker in 0..if place == Place::Alone { 1 } else { 2 } {
+        let brokers = match place {
+            Place::Alone => 1,
+            Place::Crashing | Place::Usual => 2,
+            Place::Three => 3,
+        };
+        for broker in 0..brokers {
             let mut settings = SETTINGS.to_vec();
             settings.push(("REGENT_GUARDED_WRITES", if has_guarded_writes(seed, broker) { "true" } else { "false" }));
             nodes.push(Node::start(&db, &settings).await);
@@ -93,9 +98,13 @@ impl FaultyCell<'_> {
     /// Injects the faults of a plan one at a time while the clients work, and ends each fault before the next.
     pub async fn suffer(&mut self, plan: &Plan, story: &Story) {
         let mut rng = plan.chance(4);
-        for _ in 0..plan.faults.len() * 2 {
+        let is_lossy = Place::of(plan.seed) == Place::Three;
+        for nth in 0..plan.faults.len() * 2 {
+            if is_lossy {
+                self.nodes.iter().for_each(|node| node.proxy.swallow(20));
+            }
             random_pause(&mut rng, 0..200).await;
-            let fault = plan.faults[rng.random_range(0..plan.faults.len())];
+            let fault = plan.faults[if is_lossy && nth == 0 { 0 } else { rng.random_range(0..plan.faults.len()) }];
             let broker = rng.random_range(0..self.nodes.len());
             story.fault(broker, format!("{fault:?}"));
             self.strike(&mut rng, broker, fault).await;

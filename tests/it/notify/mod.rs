@@ -3,6 +3,8 @@
 //! A notification is a hint. Without it a message comes late, by a stated bound: a second for a lost one, five for what a
 //! broker that ended did not say any more or a connection that went deaf, and the time of a walk.
 
+mod assignments;
+mod costs;
 mod dedup_model;
 mod fairness;
 mod group_changes;

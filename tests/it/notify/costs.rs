@@ -1,0 +1,193 @@
+//! What further brokers cost the database, counted with `pg_stat_statements`.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use regent::config::Config;
+use serde_json::json;
+
+use super::settle;
+use crate::harness::{Broker, Database, PATIENCE, Pop, Server, eventually, without_statistics};
+use crate::sqs::client::{Protocol, Sqs, text};
+
+const MESSAGES: usize = 48;
+const CLAIMS: &str = "AS has_more|AS locked|take_messages|receive_messages";
+const READS: &str = "u.bytes_max";
+
+struct Team {
+    brokers: Vec<Broker>,
+    db: Database,
+    _server: Server,
+}
+
+impl Team {
+    async fn start(count: usize, set: fn(&mut Config)) -> Team {
+        let settings = "shared_preload_libraries = pg_stat_statements\npg_stat_statements.track_utility = off\nmax_connections = 80\n";
+        let server = tokio::task::block_in_place(|| Server::configured(settings));
+        let db = Database::of(&server, "costs").await;
+        db.execute("CREATE EXTENSION pg_stat_statements").await;
+        let mut brokers = Vec::new();
+        for _ in 0..count {
+            brokers.push(Broker::tuned(&db.url, set).await);
+        }
+        Team { brokers, db, _server: server }
+    }
+
+    fn broker(&self, nth: usize) -> &Broker {
+        &self.brokers[nth % self.brokers.len()]
+    }
+
+    fn sqs(&self, nth: usize) -> Sqs {
+        Sqs::new(self.broker(nth).address, Protocol::Json)
+    }
+
+    async fn calls(&self, pattern: &str) -> usize {
+        let sql = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements WHERE query ~ $1 AND query !~ 'pg_stat_statements'";
+        sqlx::query_scalar::<_, i64>(sql).bind(pattern).fetch_one(&self.db.pool).await.unwrap() as usize
+    }
+
+    async fn reset(&self) {
+        self.db.execute("SELECT pg_stat_statements_reset()").await;
+    }
+
+    /// Waits for messages on one broker, and acknowledges them on each in turn.
+    async fn consume(&self, queue: &str, at: usize, done: &Cell<usize>) {
+        loop {
+            let elsewhere = || done.get() / 3;
+            if queue == "sqs" {
+                for message in self.sqs(at).receive(queue, json!({ "WaitTimeSeconds": 20 })).await.unwrap() {
+                    self.sqs(elsewhere()).delete(queue, text(&message["ReceiptHandle"])).await.unwrap();
+                    done.set(done.get() + 1);
+                }
+            } else {
+                for message in self.broker(at).pop(&Pop::queue(queue).group("g").all().wait_ms(20_000)).await.messages {
+                    assert!(self.broker(elsewhere()).ack_one("g", message.item("completed")).await.success);
+                    done.set(done.get() + 1);
+                }
+            }
+        }
+    }
+
+    /// Sends messages one at a time, and returns the numbers of their statements, claims and reads.
+    async fn measure(&self, queue: &str, done: &Cell<usize>) -> [usize; 3] {
+        self.reset().await;
+        let began = Instant::now();
+        for nth in 0..MESSAGES {
+            let before = done.get();
+            if queue == "sqs" {
+                self.sqs(nth).send(queue, "m").await.unwrap();
+            } else {
+                self.broker(nth).push_ids(queue, &format!("p{}", nth % 5), [format!("m{before}")]).await;
+            }
+            eventually(PATIENCE, async || done.get() > before).await;
+        }
+        let [all, claims, reads] = [self.calls("").await, self.calls(CLAIMS).await, self.calls(READS).await];
+        // What the idle brokers run in the same time is subtracted.
+        let length = began.elapsed().min(Duration::from_secs(20));
+        self.reset().await;
+        self.broker(0).pop(&Pop::queue("a quiet queue").wait_ms(length.as_millis() as i64)).await;
+        [all.saturating_sub(self.calls("").await), claims, reads]
+    }
+}
+
+async fn a_message_costs_one_claim_and_six_statements(brokers: usize) {
+    let team = Team::start(brokers, without_statistics).await;
+    team.broker(0).configure("ordered", json!({})).await;
+    team.broker(0).configure("unordered", json!({ "ordered": false })).await;
+    team.sqs(0).create("sqs", json!({})).await.unwrap();
+    for queue in ["ordered", "unordered", "sqs"] {
+        let done = Cell::new(0);
+        // The first broker has no consumers, so it must assign its messages to others.
+        let consumers = join_all((1..brokers).flat_map(|at| [at; 4]).map(|at| team.consume(queue, at, &done)));
+        let producer = async {
+            settle(team.broker(0)).await;
+            let mut counts = Vec::new();
+            // The first round creates partitions and cursors, and a busy machine can add statements to any round.
+            for _ in 0..5 {
+                let [all, claims, reads] = team.measure(queue, &done).await;
+                counts.push([all, claims, reads]);
+                if all <= 6 * MESSAGES && claims <= MESSAGES * 9 / 8 && reads == 0 {
+                    return println!("{queue}: {counts:?}");
+                }
+            }
+            panic!("statements, claims and reads for {MESSAGES} messages of the queue {queue}: {counts:?}");
+        };
+        tokio::select! {
+            _ = consumers => {}
+            () = producer => {}
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_on_two_brokers() {
+    a_message_costs_one_claim_and_six_statements(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_on_four_brokers() {
+    a_message_costs_one_claim_and_six_statements(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_claim_returns_the_messages_that_another_broker_stored() {
+    let team = Team::start(2, without_statistics).await;
+    for (queue, options) in [("a", json!({})), ("b", json!({ "maxDeliveries": 9 })), ("c", json!({ "ordered": false }))]
+    {
+        team.broker(0).configure(queue, options).await;
+        for ids in [["1", "2", "3"], ["4", "5", "6"]] {
+            team.broker(0).push_ids(queue, "p", ids).await;
+        }
+        // The first broker has the messages in its cache.
+        let pop = Pop::queue(queue).all().wait_ms(20_000);
+        let cached = team.broker(0).pop(&pop.clone().group("cached").batch(6)).await.messages;
+        assert_eq!(cached.len(), 6);
+        settle(team.broker(1)).await;
+        team.reset().await;
+        for expected in cached.chunks(2) {
+            let popped = team.broker(1).pop(&pop.clone().group("g").batch(2).auto_ack()).await;
+            assert_eq!(popped.ids(), [&expected[0].transaction_id, &expected[1].transaction_id]);
+            assert_eq!(popped.messages[1].created_at, expected[1].created_at);
+        }
+        assert_eq!(team.calls(READS).await, 0, "{queue}");
+        team.broker(0).push(json!([{ "queue": queue, "partition": "p", "payload": "x".repeat(50_000) }])).await;
+        assert_eq!(team.broker(1).pop(&pop.group("g")).await.messages.len(), 1, "too large for the claim");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn statistics_are_left_to_the_broker_that_is_computing_them() {
+    let team = Team::start(2, |config| config.statistics.stats_interval_ms = 200).await;
+    let appended = async || {
+        let sql = "SELECT coalesce(sum(appended), 0)::bigint FROM queen.stats";
+        sqlx::query_scalar::<_, i64>(sql).fetch_one(&team.db.pool).await.unwrap()
+    };
+    team.broker(0).push_ids("q", "p", ["1"]).await;
+    eventually(PATIENCE, async || appended().await == 1).await;
+    // Nobody gets a turn for the sweep of unchanged queues, and a third broker keeps renewing its right to the queue.
+    team.db
+        .execute("CREATE FUNCTION queen.nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
+        .await;
+    team.db
+        .execute("CREATE TRIGGER nothing BEFORE INSERT ON queen.turns FOR EACH ROW EXECUTE FUNCTION queen.nothing()")
+        .await;
+    let renew =
+        async || team.db.execute("UPDATE queen.stats SET summed_by = gen_random_uuid(), summing_at = now()").await;
+    let mut pushed = 1;
+    // A late renewal lets a broker take over, so one quiet round is enough.
+    eventually(3 * PATIENCE, async || {
+        renew().await;
+        pushed += 1;
+        team.broker(1).push_ids("q", "p", [pushed.to_string()]).await;
+        team.reset().await;
+        eventually(PATIENCE, async || {
+            renew().await;
+            team.calls("AS is_taken").await >= 3 || appended().await == pushed
+        })
+        .await;
+        appended().await < pushed
+    })
+    .await;
+    eventually(PATIENCE, async || appended().await == pushed).await;
+}
