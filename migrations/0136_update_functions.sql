@@ -90,6 +90,7 @@ CREATE TABLE queen.unread_expiries (
 ALTER TABLE queen.unread_expiries REPLICA IDENTITY FULL;
 
 CREATE INDEX queues_paused ON queen.queues (paused_at) WHERE paused_at IS NOT NULL;
+CREATE INDEX queues_by_redrive_target ON queen.queues ((profile ->> 'deadLetterQueue')) WHERE profile ->> 'deadLetterQueue' IS NOT NULL;
 ALTER TABLE queen.stats ADD COLUMN check_at timestamptz;
 
 -- One broker at a time recomputes the statistics of a queue.
@@ -1629,6 +1630,38 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.last_delivery_ends TO PUBLIC;
 
+-- src/store/unordered/functions/expiry.sql
+CREATE OR REPLACE FUNCTION queen.skip_expired(partition bigint, reader int, visit record, expired bigint, retention int)
+RETURNS tid LANGUAGE plpgsql AS $$
+DECLARE
+    delivered constant bigint := greatest(visit.handed_out, visit.committed);
+    address tid := visit.address;
+    skipped bigint;
+    unreported bigint;
+BEGIN
+    WITH gone AS (
+        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed
+                AND log_offset <= expired AND (retention IS NOT NULL OR coalesce(due_at, visit.at) <= visit.at)
+            LIMIT 10000 FOR UPDATE SKIP LOCKED))
+        RETURNING log_offset)
+    SELECT count(*) + greatest(expired - delivered, 0),
+           count(*) FILTER (WHERE log_offset >= visit.log_start) + greatest(expired - greatest(delivered, visit.log_start - 1), 0)
+    INTO skipped, unreported FROM gone;
+    IF unreported > 0 THEN
+        INSERT INTO queen.unread_expiries (queue_id, messages, seconds) VALUES (visit.queue_id, unreported, retention);
+    END IF;
+    IF skipped > 0 THEN
+        -- save_visit adds the distance by which the cursor moves, after which the count must not be negative.
+        UPDATE queen.log_consumers SET handed_out = CASE WHEN handed_out IS NOT NULL THEN greatest(handed_out, expired) END,
+            total_consumed = greatest(coalesce(total_consumed, committed + 1) - skipped,
+                                      committed - queen.finished_to(partition, reader, committed, greatest(delivered, expired)))
+        WHERE ctid = address RETURNING ctid INTO address;
+    END IF;
+    RETURN address;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.skip_expired TO PUBLIC;
+
 -- src/store/unordered/functions/leasing.sql
 CREATE OR REPLACE FUNCTION queen.begin_leasing(queue int, reader int,
     OUT tenant uuid, OUT queue_name text, OUT deliveries_max int, OUT delay int, OUT retention int)
@@ -1877,9 +1910,10 @@ BEGIN
         IF options.retention > 0 THEN
             expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
         END IF;
-        IF expired > finished THEN
+        IF expired > finished OR visit.committed + 1 < visit.log_start THEN
             delivered := greatest(delivered, expired);
-            finished := queen.finish_expired(partition, reader, finished, expired, delivered);
+            visit.address := queen.skip_expired(partition, reader, visit, expired, coalesce(options.retention, 0));
+            finished := queen.finished_to(partition, reader, finished, delivered);
         END IF;
 
         -- First the messages whose visibility timeout has ended.
@@ -1996,16 +2030,6 @@ BEGIN
         OFFSET 0) waiting;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.receive_order TO PUBLIC;
-
--- src/store/unordered/functions/receive.sql
-CREATE OR REPLACE FUNCTION queen.finish_expired(partition bigint, reader int, finished bigint, expired bigint, delivered bigint)
-RETURNS bigint LANGUAGE plpgsql AS $$
-BEGIN
-    DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = partition
-        AND group_id = reader AND log_offset > finished AND log_offset <= expired LIMIT 10000 FOR UPDATE SKIP LOCKED));
-    RETURN queen.finished_to(partition, reader, finished, delivered);
-END $$;
-GRANT EXECUTE ON FUNCTION queen.finish_expired TO PUBLIC;
 
 -- src/store/unordered/functions/receive.sql
 CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, delivered bigint, last_offset bigint, delay int,
@@ -2139,6 +2163,9 @@ BEGIN
         partition_name := visit.partition_name;
         delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
         due := visit.next_due;
+        IF visit.committed + 1 < visit.log_start THEN
+            visit.address := queen.skip_expired(partition, reader, visit, visit.log_start - 1, NULL);
+        END IF;
         IF visit.handed_out IS NULL AND visit.attempt_end > delivered THEN
             delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
             due := visit.at;
@@ -2272,12 +2299,6 @@ DECLARE
 BEGIN
     IF deliveries_max > 0 AND queen.last_delivery_ends(reader, reaper, at) IS NULL THEN
         bounds[3] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
-    END IF;
-    -- Retention may have deleted many more messages than the loop below reads.
-    IF visit.committed + 1 < visit.log_start THEN
-        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
-            SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed
-                AND log_offset < visit.log_start AND coalesce(due_at, at) <= at LIMIT 10000 FOR UPDATE SKIP LOCKED));
     END IF;
     FOR delivery IN
         SELECT d.*, class, count(*) OVER () + visit.last_offset - delivered AS backlog,

@@ -222,7 +222,7 @@ metrics! {
     QUEUE_LEASED = Gauge "regent_queue_leased_messages" ["queue" WATCHED], "Pending messages that are currently leased to a consumer.";
     QUEUE_OLDEST_AGE = Gauge "regent_queue_oldest_pending_seconds" ["queue" WATCHED], "Age of the oldest pending message, or 0 if there is none.";
     GROUP_LAG = Gauge "regent_group_lag_messages" ["queue" WATCHED, "group" WATCHED], "Messages that the consumer group has not finished. Reported for the 20 groups of each queue with the largest lag.";
-    GROUP_LAG_SECONDS = Gauge "regent_group_lag_seconds" ["queue" WATCHED, "group" WATCHED], "Age of the oldest message that the consumer group has not finished, or 0 if there is none.";
+    GROUP_LAG_SECONDS = Gauge "regent_group_lag_seconds" ["queue" WATCHED, "group" WATCHED], "Age of the oldest message that the consumer group has not finished, or 0. On an unordered queue, only deliverable messages count.";
     QUEUE_PARKED = Gauge "regent_queue_parked_pops" ["queue" WATCHED], "Long polls on this broker that are waiting for messages from the queue.";
     QUEUE_SNAPSHOT_AGE = Gauge "regent_queue_snapshot_age_seconds" ["queue" WATCHED], "Time since the queue's message counts were computed.";
     PROBLEMS = Gauge "regent_problems" ["kind" PROBLEM_KINDS, "severity" SEVERITIES], "Current problems of all tenants. Every broker reports the same list.";

@@ -278,3 +278,10 @@ groups:
         annotations:
           summary: "Messages pushed from SQL cannot be moved to their partitions ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentstagedpushesheld
+      # The alert takes its severity from the metric.
+      - alert: RegentProblem
+        expr: max by (cell, kind, severity) (regent_problems) > 0
+        for: 2m
+        annotations:
+          summary: "Problems of the kind {{ $labels.kind }}{{ with $labels.cell }} in {{ . }}{{ end }}: {{ $value }}. Run regent doctor for their queues and remedies."
+          runbook: docs/runbooks.md#regentproblem

@@ -224,7 +224,7 @@ enum Task {
     /// Move a tenant to another database while the tenant stays in use
     #[command(after_help = move_tenant::HELP)]
     Move(Box<move_tenant::Move>),
-    /// Check a broker's database, clocks and limits, and suggest fixes
+    /// List current problems, check the setup, and suggest fixes
     Doctor,
     /// Return the space of deleted messages to the operating system
     Compact,

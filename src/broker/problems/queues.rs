@@ -21,7 +21,18 @@ pub(super) async fn check(store: &Store) -> BrokerResult<Vec<Problem>> {
     Ok(problems)
 }
 
-pub(super) fn without_consumers(queue: &Backlog) -> Option<Problem> {
+/// The problem of a queue with a backlog, apart from those of its groups.
+pub(super) fn of_backlog(queue: &Backlog) -> Option<Problem> {
+    let Some(redriven_at) = queue.redriven_at else { return without_consumers(queue) };
+    ((queue.at - redriven_at).num_hours() < 1).then(|| {
+        let found = format!("This SQS dead-letter queue holds {}.", counted(queue.pending, "message"));
+        let remedy = "Fix the cause, and then move them back with StartMessageMoveTask, or purge the queue.";
+        let problem = Kind::DeadLetters.of_queue(queue.tenant, &queue.name, "has new dead letters");
+        problem.explained(found, remedy).pending(queue.pending)
+    })
+}
+
+fn without_consumers(queue: &Backlog) -> Option<Problem> {
     let is_old = (queue.at - queue.deliverable_at?).num_seconds() >= FAR_BEHIND_SECONDS;
     (is_old && !queue.has_groups && !queue.is_paused).then(|| {
         let problem = Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(

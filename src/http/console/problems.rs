@@ -179,7 +179,10 @@ fn row(problem: &Problem, (details, sparkline): (Markup, Markup)) -> Markup {
 /// The page on which an operator can act, and the label of the link to it.
 fn destination(problem: &Problem) -> (String, &'static str) {
     match (problem.known_kind(), problem.queue.as_deref(), problem.group.as_deref()) {
-        (Some(Kind::DeadLetters), Some(queue), _) => (link("dead-letters", &[("queue", queue)]), "Replay or delete"),
+        // The dead letters of SQS are pending messages of an ordinary queue.
+        (Some(Kind::DeadLetters), Some(queue), _) if !problem.unit.ends_with("pending") => {
+            (link("dead-letters", &[("queue", queue)]), "Replay or delete")
+        }
         (Some(Kind::TestConsumer), Some(queue), _) => (link("test-queue", &[("name", queue)]), "Remove it"),
         (Some(Kind::UnknownStatus), ..) => (link("dead-letters", &[]), "View dead letters"),
         (Some(Kind::DiskFilling | Kind::TenantFull), ..) => (link("queues", &[]), "View queues"),

@@ -28,7 +28,7 @@ pub(super) use has_backlog;
 /// Takes the queues whose check is most overdue. A group costs as much as ten cursors. The large queues together get
 /// 2,000 cursors per second, which is about 1% of a core.
 const TAKE_BACKLOGS: &str = concat!(
-    "WITH backlogs AS MATERIALIZED (SELECT queue_id, partitions, pending, oldest_pending_at, check_at FROM queen.stats s WHERE ",
+    "WITH backlogs AS MATERIALIZED (SELECT queue_id, partitions, pending, oldest_pending_at, last_write_at, check_at FROM queen.stats s WHERE ",
     has_backlog!(),
     "), due AS MATERIALIZED (SELECT s.*, g.groups, c.cursors, c.cursors > $1::bigint / 2 AS is_large \
        FROM (SELECT * FROM backlogs WHERE (check_at BETWEEN clock_timestamp() AND now() + interval '61 minutes') IS NOT TRUE \
@@ -44,6 +44,8 @@ const TAKE_BACKLOGS: &str = concat!(
        FROM taken t, LATERAL (SELECT ctid AS address FROM queen.stats WHERE queue_id = t.queue_id FOR NO KEY UPDATE SKIP LOCKED) l \
        WHERE s.ctid = l.address) \
      SELECT q.id, q.tenant, q.name, t.pending, t.is_large, t.groups > 0 AS has_groups, q.paused_at IS NOT NULL AS is_paused, now() AS at, \
+       CASE WHEN q.profile IS NOT NULL THEN (SELECT t.last_write_at FROM queen.queues o \
+         WHERE o.profile ->> 'deadLetterQueue' = q.name COLLATE \"default\" AND (o.tenant = q.tenant) IS TRUE LIMIT 1) END AS redriven_at, \
        t.oldest_pending_at + make_interval(secs => greatest(q.delayed_processing, q.window_buffer, 0)) AS deliverable_at \
      FROM taken t, LATERAL (SELECT * FROM queen.queues WHERE id = t.queue_id OFFSET 0) q WHERE NOT q.fenced"
 );
@@ -99,6 +101,8 @@ pub struct Backlog {
     pub is_paused: bool,
     /// When the oldest pending message could first be delivered.
     pub deliverable_at: Option<DateTime<Utc>>,
+    /// If this is the dead-letter queue of an SQS queue, when it last received a message.
+    pub redriven_at: Option<DateTime<Utc>>,
     /// The database's clock.
     pub at: DateTime<Utc>,
 }

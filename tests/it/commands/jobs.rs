@@ -15,6 +15,7 @@ async fn idle_workers_are_explained() {
     let advice =
         async { while !lines.next_line().await.unwrap().unwrap().contains("regent queue q --set ordered=false") {} };
     tokio::time::timeout(PATIENCE, advice).await.unwrap();
+    broker.db.age_queue("q", 20).await;
     eventually(PATIENCE, async || {
         let said = says(&broker, 0, &["group", "g"]).await;
         said.contains("2 waiting, 1 holding leases") && said.contains("ordered=false")

@@ -250,6 +250,12 @@ async fn a_full_disk_refuses_pushes_and_recovers_after_a_deletion() {
     })
     .await;
     shows(&broker, "/api/v1/system/doctor", "enlarge the disk").await;
+    shows(&broker, "/console/", "enlarge the disk").await;
+    let listed = async || {
+        broker.metric(r#"regent_problems{kind="disk_filling",severity="critical"}"#).await
+            + broker.metric(r#"regent_problems{kind="disk_filling",severity="warning"}"#).await
+    };
+    eventually(PATIENCE, async || listed().await > 0.0).await;
     let popped = broker.pop(&Pop::queue("large").group("g").all().batch(1)).await;
     assert!(broker.ack("g", popped.items("completed")).await[0].success);
     broker.delete_queue("large").await;

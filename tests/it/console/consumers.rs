@@ -82,7 +82,7 @@ async fn late_acks_are_shown_on_both_kinds_of_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_or_limited_group_is_no_problem() {
+async fn a_paused_or_limited_group_does_not_count_as_lagging() {
     let broker = without_minutes().await;
     broker.configure("capped", json!({ "maxConcurrency": 1 })).await;
     for queue in ["q", "capped", "slow"] {
@@ -95,8 +95,8 @@ async fn a_paused_or_limited_group_is_no_problem() {
     assert!(switch("pause").await.expect(200).text.contains("Resume group"));
     assert!(broker.pop(&one("q")).await.is_empty());
     shows(&broker, "groups", &["group paused", "limited"]).await;
-    let overview = shows(&broker, "", &["far behind on queue slow"]).await;
-    assert!(!overview.contains("on queue q") && !overview.contains("on queue capped"), "{overview}");
+    let overview = shows(&broker, "", &["far behind on queue slow", "is paused on queue q"]).await;
+    assert!(!overview.contains("behind on queue q") && !overview.contains("on queue capped"), "{overview}");
     switch("stop").await.expect(400);
     switch("resume").await.expect(200);
     assert_eq!(broker.pop(&one("q")).await.ids(), ["b"]);

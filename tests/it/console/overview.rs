@@ -17,6 +17,7 @@ async fn record(db: &Database, minutes: i32, rows: &str) -> DateTime<Utc> {
         "CREATE TEMP VIEW past AS SELECT n, '{now}'::timestamptz - n * interval '1 minute' AS bucket FROM generate_series(2, {minutes}) n;
          UPDATE queen.queues SET created_at = (SELECT min(bucket) FROM past);
          UPDATE queen.consumer_groups SET created_at = (SELECT min(bucket) FROM past), registered_at = (SELECT min(bucket) FROM past);
+         UPDATE queen.log_consumers SET lease_acquired_at = lease_acquired_at - interval '2 minutes';
          INSERT INTO queen.broker_minutes SELECT bucket, 'earlier', 1, {zeros} FROM past;
          INSERT INTO queen.group_minutes SELECT bucket, 0 FROM past;
          INSERT INTO queen.lag_minutes SELECT bucket, 0, 0, 0 FROM past;
@@ -89,15 +90,23 @@ async fn a_lagging_group_is_explained_by_its_own_statistics() {
         (
             "hung",
             4,
-            "the group received no messages and sent no acks. Its consumers now hold 1 lease. 9 messages pending",
+            "the group received no messages and sent no acks. Check whether its handlers are slow or failing, or add consumers. 9 messages pending",
         ),
         (
             "gaining",
             4,
-            "the group acknowledged 450 messages and producers pushed 300, so it was catching up. 7 messages",
+            "the group acknowledged 450 messages and producers pushed 300, so it was catching up. Check that its consumers are running. 7 messages",
         ),
-        ("slow", 4, "the group acknowledged 180 messages and producers pushed 300. 8 messages"),
-        ("failing", 4, "90 of 300 acks reported a failure or were rejected. 9 messages"),
+        (
+            "slow",
+            4,
+            "the group acknowledged 180 messages and producers pushed 300. Check that its consumers are running. 8 messages",
+        ),
+        (
+            "failing",
+            4,
+            "90 of 300 acks reported a failure or were rejected. Check that its consumers are running. 9 messages",
+        ),
     ] {
         let statement = format!("From {} to {}, {statement}", ago(minutes), ago(1));
         assert_problem(
@@ -106,6 +115,7 @@ async fn a_lagging_group_is_explained_by_its_own_statistics() {
             &["Critical", &statement],
         );
     }
+    assert_problem(&problems, "Consumer group hung", &["Its consumers now hold 1 lease."]);
     assert_problem(&problems, "Consumer group idle is lagging", &["Warning", "sent no acks", "10 messages pending"]);
     assert_problem(&problems, "Consumer group reader is far behind", &["The queue is paused"]);
     assert_problem(&problems, "Queue paused is paused", &["9 messages pending"]);
@@ -138,7 +148,7 @@ async fn consumers_are_not_blamed_for_a_retry_delay_maintenance_or_an_older_back
                 UPDATE queen.consumer_groups SET registered_at = now() WHERE name = '__console_test__'";
     let now = record(&broker.db, 20, rows).await;
     let found = problems(&page(&broker, "").await.text);
-    assert_problem(&found, "group waiting", &["sent no acks. A retry delay is holding back 1 partition."]);
+    assert_problem(&found, "group waiting", &["sent no acks.", "A retry delay is holding back 1 partition."]);
     let since = format!("since {}", (now - TimeDelta::minutes(3)).format("%H:%M UTC"));
     assert_problem(&found, "group young", &["Check that its consumers are running", &since]);
     assert!(found.iter().all(|problem| !problem.contains("test consumer")), "{found:#?}");
@@ -173,13 +183,10 @@ async fn dead_letters_errors_and_switches_are_reported_with_their_true_counts_an
     assert!(found.iter().all(|problem| !problem.contains("Queue over")), "{found:#?}");
     assert_problem(&found, "Database queries are failing", &[" 7 errors in 10 min"]);
     assert_problem(&found, "Message delivery is paused", &[]);
-    assert_problem(&found, "Push maintenance is on", &[" 0 on this broker"]);
+    assert_problem(&found, "Push maintenance is on", &[]);
     broker.push(json!([{"queue": "young", "payload": 1}, {"queue": "young", "payload": 2}])).await;
-    assert_problem(
-        &problems(&page(&broker, "").await.text),
-        "Pushed messages are buffered on disk",
-        &[" 2 on this broker"],
-    );
+    clear_caches(&broker).await;
+    assert_problem(&problems(&page(&broker, "").await.text), "Pushed messages are buffered on disk", &[" 2 buffered"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -195,13 +202,12 @@ async fn the_heading_counts_the_problems_that_the_list_leaves_out() {
         assert!(html.contains(statement), "{statement}: {html}");
     }
 
-    // The overview reads only 60 queues.
     broker.push(numbered("r", 0..60).iter().map(|queue| json!({"queue": queue, "payload": 1})).collect()).await;
     broker.push_ids("youngest", "p", ["a"]).await;
     broker.db.age(400).await;
     broker.post("/api/v1/stats/refresh", "").await.expect(200);
     clear_caches(&broker).await;
-    eventually(PATIENCE, async || page(&broker, "").await.text.contains("At least 6")).await;
+    eventually(PATIENCE, async || page(&broker, "").await.text.contains("leaves out 64 more problems")).await;
     let register = "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at)
                     SELECT id, 'g', 'all', now(), now() FROM queen.queues WHERE name <> 'youngest'";
     broker.db.execute(register).await;

@@ -130,6 +130,8 @@ async fn an_unknown_ack_status_fails_the_message_and_is_counted() {
     assert_eq!(broker.pop(&pop).await.ids(), ["m"]);
     // Other tests of this process share the counter.
     assert!(broker.metric(METRIC).await >= before + 2.0);
+    // The doctor waits for the checks, and the console does not.
+    broker.get("/api/v1/system/doctor").await.expect(200);
     let overview = broker.get("/console/").await.expect(200).text;
     assert!(["unknown ack status", "finished", "Completed"].iter().all(|text| overview.contains(text)), "{overview}");
 }

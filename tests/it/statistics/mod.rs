@@ -2,4 +2,5 @@
 
 mod figures;
 mod label_values;
+mod problems;
 mod watched_queues;

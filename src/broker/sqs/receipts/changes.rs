@@ -15,7 +15,7 @@ use crate::broker::concurrency::batcher::{Batch, applies_to_each_job};
 use crate::broker::error::BrokerResult;
 use crate::broker::statistics::totals::Count;
 use crate::broker::unordered::Unordered;
-use crate::ids::{GroupId, PartitionId};
+use crate::ids::{GroupId, PartitionId, QUEUE_MODE_GROUP};
 use crate::store::unordered::receipts::GroupChanges;
 use crate::store::{StoreError, StoreResult};
 
@@ -28,6 +28,8 @@ pub struct ChangeJob {
     in_order: bool,
     /// Whether a deletion can make another message available.
     unblocks: bool,
+    /// The queue's visibility timeout.
+    lease_seconds: i32,
     changes: Vec<ReceiptChange>,
     reply: oneshot::Sender<Result<Vec<ReceiptOutcome>, Arc<StoreError>>>,
 }
@@ -64,7 +66,15 @@ impl Receipts {
     ) -> BrokerResult<Vec<ReceiptOutcome>> {
         let (reply, result) = oneshot::channel();
         let unblocks = in_order || queue.options.max_concurrency > 0;
-        worker_of(&self.changers, queue.id).submit(ChangeJob { group, in_order, unblocks, changes, reply })?;
+        let lease_seconds = queue.options.lease_time;
+        worker_of(&self.changers, queue.id).submit(ChangeJob {
+            group,
+            in_order,
+            unblocks,
+            lease_seconds,
+            changes,
+            reply,
+        })?;
         Ok(result.await.map_err(unanswered)??)
     }
 }
@@ -142,6 +152,11 @@ impl Changer {
                     ack.settled(partition, Change { group, holder: None, release: Some(Release::Redeliver) });
                 }
             }
+            for (change, outcome) in job.changes.iter().zip(&own) {
+                if is_late(change, *outcome, job.lease_seconds) {
+                    ack.consumers().late_acks(change.receipt.partition, QUEUE_MODE_GROUP, 1);
+                }
+            }
             if deleted > 0 {
                 activity.count(Count::AckRequests, 1);
                 activity.count(Count::AckSuccess, deleted);
@@ -166,4 +181,12 @@ impl Changer {
         }
         Ok(outcomes)
     }
+}
+
+/// Whether a deletion had no effect because its job outlasted the visibility timeout. A standard queue accepts an outdated
+/// receipt, so there it is the deletion after the job's second run that finds the message gone.
+fn is_late(change: &ReceiptChange, outcome: ReceiptOutcome, lease_seconds: i32) -> bool {
+    let age_micros = || chrono::Utc::now().timestamp_micros().saturating_sub(change.receipt.received_micros);
+    let is_too_slow = outcome == ReceiptOutcome::Gone && age_micros() > i64::from(lease_seconds) * 1_000_000;
+    (outcome == ReceiptOutcome::Expired || is_too_slow) && change.visibility_seconds.is_none()
 }

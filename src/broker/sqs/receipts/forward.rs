@@ -113,6 +113,9 @@ impl Receipts {
         }
         let outcomes = self.append(target, entries, held).await?;
         let moved = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Stored(_))).count() as u64;
+        if how == Forwarding::Redrive {
+            metrics::counter!(crate::metrics::DEAD_LETTERS).increment(moved);
+        }
         activity.stored(target.id, moved);
         messages.iter().take(1).for_each(|message| activity.touched(message.queue.id));
         Ok(moved)

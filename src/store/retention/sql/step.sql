@@ -93,6 +93,19 @@ emptied AS (
 deleted AS MATERIALIZED (
   SELECT tenant, queue_id, rule, min(id) AS id, count(*) AS partitions, sum(segments[rule]) AS segments, sum(messages[rule]) AS messages
   FROM outcomes, generate_series(1, 3) AS rule WHERE NOT is_skipped AND segments[rule] > 0 GROUP BY tenant, queue_id, rule),
+-- Reports the deleted messages that the slowest group had not finished. Without a group, all were unread.
+unread AS (
+  INSERT INTO queen.unread_expiries (queue_id, messages, seconds)
+  SELECT o.queue_id, sum(u.messages), (SELECT least(aged, waited)
+    FROM (SELECT {periods} FROM queen.queues q WHERE q.id = o.queue_id) AS q (completed, aged, waited))
+  FROM outcomes o, LATERAL (SELECT * FROM queen.log_partitions WHERE id BETWEEN o.id AND o.id ORDER BY id DESC LIMIT 1) p,
+    LATERAL (
+      SELECT coalesce(max(greatest(o.high - greatest(c.committed + 1, c.handed_out + 1, o.low), 0) + (
+        SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = o.id AND group_id = c.group_id
+          AND log_offset >= greatest(c.committed + 1, o.low) AND log_offset < o.high)) FILTER (WHERE c.group_id IS DISTINCT FROM (
+        SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1)), o.high - o.low) AS messages
+      FROM {positions} c) u
+  WHERE {kind} = 0 AND NOT o.is_skipped AND o.segments[2] + o.segments[3] > 0 AND u.messages > 0 GROUP BY o.queue_id),
 history AS (
   INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages)
   SELECT tenant, queue_id, CASE WHEN partitions = 1 THEN id END, partitions, ($7::text[])[rule], messages FROM deleted WHERE {kind} = 0)

@@ -86,9 +86,10 @@ BEGIN
         IF options.retention > 0 THEN
             expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
         END IF;
-        IF expired > finished THEN
+        IF expired > finished OR visit.committed + 1 < visit.log_start THEN
             delivered := greatest(delivered, expired);
-            finished := queen.finish_expired(partition, reader, finished, expired, delivered);
+            visit.address := queen.skip_expired(partition, reader, visit, expired, coalesce(options.retention, 0));
+            finished := queen.finished_to(partition, reader, finished, delivered);
         END IF;
 
         -- First the messages whose visibility timeout has ended.
@@ -205,16 +206,6 @@ BEGIN
         OFFSET 0) waiting;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.receive_order TO PUBLIC;
-
--- Deletes the deliveries of the messages after `finished` and up to `expired`, and returns the offset up to which all are now finished.
-CREATE OR REPLACE FUNCTION queen.finish_expired(partition bigint, reader int, finished bigint, expired bigint, delivered bigint)
-RETURNS bigint LANGUAGE plpgsql AS $$
-BEGIN
-    DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = partition
-        AND group_id = reader AND log_offset > finished AND log_offset <= expired LIMIT 10000 FOR UPDATE SKIP LOCKED));
-    RETURN queen.finished_to(partition, reader, finished, delivered);
-END $$;
-GRANT EXECUTE ON FUNCTION queen.finish_expired TO PUBLIC;
 
 -- Leases again the messages after the offset `expired` whose visibility timeout has ended, to the receives from number `pop` to
 -- `last_pop` in turn. Returns a row of the kind `leased` or `redrive` for each. Without `in_order`, it starts at the `marks`

@@ -75,6 +75,9 @@ BEGIN
         partition_name := visit.partition_name;
         delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
         due := visit.next_due;
+        IF visit.committed + 1 < visit.log_start THEN
+            visit.address := queen.skip_expired(partition, reader, visit, visit.log_start - 1, NULL);
+        END IF;
         IF visit.handed_out IS NULL AND visit.attempt_end > delivered THEN
             delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
             due := visit.at;
@@ -210,12 +213,6 @@ DECLARE
 BEGIN
     IF deliveries_max > 0 AND queen.last_delivery_ends(reader, reaper, at) IS NULL THEN
         bounds[3] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
-    END IF;
-    -- Retention may have deleted many more messages than the loop below reads.
-    IF visit.committed + 1 < visit.log_start THEN
-        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
-            SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed
-                AND log_offset < visit.log_start AND coalesce(due_at, at) <= at LIMIT 10000 FOR UPDATE SKIP LOCKED));
     END IF;
     FOR delivery IN
         SELECT d.*, class, count(*) OVER () + visit.last_offset - delivered AS backlog,

@@ -64,7 +64,7 @@ async fn pushes_to_new_queues_are_spooled_while_the_database_only_reads() {
     push(&broker, "p", ["before"]).await;
     broker.db.execute(ONLY_READS).await;
     let healthy = async || broker.get("/api/v1/status/buffers").await.expect(200).json()["dbHealthy"] == true;
-    let is_connected = async || broker.get("/api/v1/system/doctor").await.status == 200;
+    let is_connected = async || broker.get("/api/v1/system/doctor").await.text.contains("database latency");
     let names: Vec<String> = numbered("new", 0..5);
     for name in &names {
         // The first may meet a broken connection, which is another reason.

@@ -1,0 +1,104 @@
+//! The counts behind the list of problems. `tests/problems` follows each kind through all reports.
+
+use serde_json::{Value, json};
+
+use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually, numbered, without_statistics};
+use crate::sqs::client::{Protocol, Sqs};
+
+/// What the doctor has found about the problems of one kind, sorted.
+async fn found(client: &Client, kind: &str) -> Vec<String> {
+    let report = client.get("/api/v1/system/doctor").await.expect(200).json();
+    let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["problem"]["kind"] == kind);
+    let mut texts: Vec<String> = findings.map(|finding| finding["found"].as_str().unwrap().to_owned()).collect();
+    texts.sort_unstable();
+    texts
+}
+
+async fn cursor(client: &Client, queue: &str, group: &str) -> Value {
+    client.get(&format!("/api/v1/consumer-groups/{group}")).await.json()[queue]["partitions"][0].take()
+}
+
+async fn number(broker: &TestBroker, sql: &'static str) -> i64 {
+    sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()
+}
+
+fn one(queue: &str) -> Pop {
+    Pop::queue(queue).group("g").all().batch(1)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_is_overdue_and_ready_only_once_its_retry_is_due() {
+    let broker = TestBroker::start().await;
+    for (queue, ordered) in [("jobs", false), ("log", true)] {
+        broker.configure(queue, json!({ "ordered": ordered, "retryDelay": 3_600_000 })).await;
+        broker.push_ids(queue, "p", ["fine", "failing"]).await;
+        for status in ["completed", "failed"] {
+            broker.ack("g", broker.pop(&one(queue)).await.items(status)).await;
+        }
+    }
+    broker.db.age(10_800).await;
+    let figures = async |queue: &str| {
+        let depth = broker.get(&format!("/api/v1/resources/queues/{queue}/depth?group=g")).await.json();
+        let hours = cursor(&broker, queue, "g").await["timeLagSeconds"].as_i64().unwrap() / 3_600;
+        json!([depth["pending"], depth["ready"], depth["partitionsReady"], hours])
+    };
+    assert_eq!([figures("jobs").await, figures("log").await], [json!([1, 0, 0, 0]), json!([1, 1, 1, 3])]);
+    assert_eq!(found(&broker, "group_lagging").await.len(), 1);
+    broker.db.execute("UPDATE queen.deliveries SET due_at = now() - interval '1 hour'").await;
+    broker.db.execute("UPDATE queen.log_consumers SET next_due = '-infinity' WHERE handed_out IS NOT NULL").await;
+    assert_eq!(figures("jobs").await, json!([1, 1, 1, 1]));
+    assert_eq!(found(&broker, "group_lagging").await.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinished_messages_that_expire_are_reported_once_and_are_not_consumed() {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    for (queue, ordered, messages) in [("done", false, 1), ("jobs", false, 5), ("log", true, 5)] {
+        broker.configure(queue, json!({ "ordered": ordered, "retentionEnabled": true, "retentionSeconds": 600 })).await;
+        broker.push_ids(queue, "p", numbered("m", 0..messages)).await;
+        broker.ack("g", broker.pop(&one(queue)).await.items("completed")).await;
+    }
+    broker.ack("g", broker.pop(&one("jobs")).await.items("failed")).await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    sqs.create("sqs", json!({ "MessageRetentionPeriod": "600" })).await.unwrap();
+    for body in ["a", "b", "c", "d"] {
+        sqs.send("sqs", body).await.unwrap();
+    }
+    assert_eq!(sqs.receive("sqs", json!({ "MaxNumberOfMessages": 1 })).await.unwrap().len(), 1);
+    // Retention does not notice this change, so the receive is first.
+    broker.db.execute("UPDATE queen.log_segments SET created_at = created_at - interval '1 hour'").await;
+    assert!(sqs.receive("sqs", json!({})).await.unwrap().is_empty());
+    broker.db.age(3_600).await;
+    eventually(PATIENCE, async || number(&broker, "SELECT count(*) FROM queen.log_segments").await == 0).await;
+    assert!(broker.pop(&one("jobs")).await.is_empty());
+
+    let lost =
+        |queue| format!("queue {queue}: 4 messages expired before being consumed, because retentionSeconds is 600.");
+    assert_eq!(found(&broker, "expired_unread").await, ["jobs", "log", "sqs"].map(lost));
+    // Other tests of this process share the counter.
+    assert!(broker.metric("regent_expired_unread_total").await >= 12.0);
+    assert_eq!(cursor(&broker, "jobs", "g").await["totalConsumed"], 1);
+    assert_eq!(cursor(&broker, "sqs", "__QUEUE_MODE__").await["totalConsumed"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_backlog_is_checked_rarely_and_never_for_a_request() {
+    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
+    for queue in ["small", "large", "large and current", "empty"] {
+        broker.push_ids(queue, "p", ["m"]).await;
+        broker.pop(&if queue == "empty" { one(queue).auto_ack() } else { one(queue) }).await;
+    }
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    let enlarge = "UPDATE queen.stats SET partitions = 1000000,
+                     oldest_pending_at = computed_at - CASE name WHEN 'large' THEN interval '1 hour' ELSE '0' END
+                   FROM queen.queues WHERE id = queue_id AND name LIKE 'large%'";
+    broker.db.execute(enlarge).await;
+    let store = broker.db.store().await;
+    for (with_large, expected) in [(false, "small"), (true, "large small"), (true, "small")] {
+        let mut names: Vec<String> =
+            store.take_backlogs(with_large).await.unwrap().into_iter().map(|queue| queue.name).collect();
+        names.sort_unstable();
+        assert_eq!(names.join(" "), expected);
+    }
+    store.close().await;
+}
