@@ -50,6 +50,8 @@ use crate::supervisor::count_pass;
 const LOOP: &str = "timers";
 /// Timers have piled up if the oldest one is this many milliseconds overdue in two consecutive passes.
 const BACKLOG_MS: f64 = 100.0;
+/// A broker whose due timers were all fired by another leaves the next ones to it for this long.
+const OVERTAKEN_PAUSE_MS: u32 = 250;
 
 /// The background task that fires due timers.
 #[derive(Clone, Debug)]
@@ -195,13 +197,17 @@ impl TimerFire {
         };
         let takes_long = due.iter().any(|(_, timer)| timer.message.is_zstd || timer.message.repeat.is_some());
         let firings = if takes_long { long_work::run(|| plan(&due, &self.config)) } else { plan(&due, &self.config) };
-        self.fire(&firings, memory).await?;
+        let has_fired = self.fire(&firings, memory).await?;
+        if !has_fired && self.announcer.ready().has_peers() {
+            return Ok(millis(OVERTAKEN_PAUSE_MS.min(pause_max_ms)));
+        }
         // A short delay lets timers with close due times share a commit.
         Ok(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO })
     }
 
-    /// Stores the messages of these timers, and records the failures of those that cannot be stored.
-    async fn fire(&self, firings: &[Firing<'_>], memory: &mut DedupMemory) -> BrokerResult<()> {
+    /// Stores the messages of these timers, and records the failures of those that cannot be stored. Returns false
+    /// if none was pending any more.
+    async fn fire(&self, firings: &[Firing<'_>], memory: &mut DedupMemory) -> BrokerResult<bool> {
         let targets = self.targets_of(firings).await?;
         let (mut ready, mut failures) = (Vec::with_capacity(targets.len()), Vec::new());
         for target in &targets {
@@ -218,9 +224,10 @@ impl TimerFire {
             ready.into_iter().partition(|ready| looked_up.contains(&ready.target.key));
         // If the database rejects a batch, it is split in half repeatedly to isolate the failing timers.
         let mut groups = vec![checked.as_slice(), unchecked.as_slice()];
+        let mut was_pending = targets.len() < firings.len();
         while let Some(group) = groups.pop() {
             match (self.store_all(group, memory).await, group) {
-                (Ok(()), _) => {}
+                (Ok(has_taken), _) => was_pending |= has_taken,
                 (Err(error), _) if error.may_succeed_later() || error.fence().is_some() => return Err(error.into()),
                 (Err(error), [alone]) => failures.push(Failure { target: alone.target, error: error.message() }),
                 (Err(error), _) => {
@@ -230,7 +237,9 @@ impl TimerFire {
                 }
             }
         }
-        Ok(self.record_failures(failures).await?)
+        was_pending |= !failures.is_empty();
+        self.record_failures(failures).await?;
+        Ok(was_pending)
     }
 
     /// Returns each timer's destination, sorted by partition and due time. Creates missing queues, as a push would,
@@ -300,23 +309,23 @@ impl TimerFire {
         Ok(Ready { target, payload: sealed.map_or(Cow::Borrowed(open.as_slice()), Cow::Owned), is_encrypted })
     }
 
-    async fn store_all(&self, timers: &[Ready<'_>], memory: &mut DedupMemory) -> StoreResult<()> {
+    async fn store_all(&self, timers: &[Ready<'_>], memory: &mut DedupMemory) -> StoreResult<bool> {
         let batches: Vec<Batch<'_>> =
             timers.chunk_by(|a, b| a.target.key == b.target.key).filter_map(Batch::of).collect();
         if batches.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         append::retry_on_creation_conflict!(|making| self.store_once(&batches, memory, making))
     }
 
     /// Fires the timers in one transaction: stores their messages, and deletes or reschedules them. Timers that are no
-    /// longer pending are skipped.
+    /// longer pending are skipped. Returns whether any was pending.
     async fn store_once(
         &self,
         batches: &[Batch<'_>],
         memory: &mut DedupMemory,
         making: PartitionCreation,
-    ) -> StoreResult<()> {
+    ) -> StoreResult<bool> {
         let begun = Instant::now();
         let keys = batches.iter().map(|batch| batch.key.clone()).collect();
         let looks_up = batches.iter().any(|batch| batch.deduplicates.contains(&true));
@@ -374,7 +383,7 @@ impl TimerFire {
             let late = timer.read_at.signed_duration_since(timer.deliver_at).to_std().unwrap_or_default();
             lag.record((late + begun.elapsed()).as_secs_f64());
         }
-        Ok(())
+        Ok(!taken.is_empty())
     }
 
     /// Subtracts the timers that were just deleted from their tenants' quota usage.
