@@ -1,0 +1,267 @@
+"""How to cause each kind of problem, and how to end it.
+
+A case gets a queue with its own name. It causes the problem and yields. Once all reports show the problem, the runner executes the
+command of the remedy, if there is one. The rest of the case does what the remedy says in words.
+"""
+
+import base64
+import os
+import subprocess
+import time
+
+from cell import Queue, in_background, until
+
+TENANT, MOVING_TENANT = "00000000-0000-0000-0000-0000000000aa", "00000000-0000-0000-0000-0000000000bb"
+
+
+def noise(size):
+    return base64.b64encode(os.urandom(size)).decode()
+
+
+def fall_behind(queue, **options):
+    queue.configure(**options)
+    queue.push(3)
+    queue.ack(queue.pop())
+    queue.age(400)
+
+
+def workers_down(queue):
+    fall_behind(queue, ordered=False)
+    yield
+    queue.drain()
+
+
+def forgotten_pause(queue):
+    fall_behind(queue)
+    queue.cell.regent("group", "g", "--queue", queue.name, "--pause").check_returncode()
+    yield
+    queue.drain()
+
+
+def poison_message(queue):
+    queue.configure(leaseTime=1)
+    queue.push(3)
+    for _ in range(5):
+        poison = queue.pop()[0]["transactionId"]
+    queue.age(400)
+    yield
+    while (messages := queue.pop(leaseSeconds=3))[0]["transactionId"] == poison:
+        pass
+    queue.ack(messages)
+    queue.drain()
+    queue.cell.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
+
+
+def sqs_backoff(queue):
+    queue.sqs("CreateQueue")
+    queue.cell.regent("queue", queue.name, "--set", "maxConcurrency=1").check_returncode()
+    for body in ("bad", "good"):
+        queue.sqs("SendMessage", MessageBody=body)
+    queue.sqs("ChangeMessageVisibility", ReceiptHandle=queue.receive(), VisibilityTimeout=3600)
+    yield
+    queue.sqs("DeleteMessage", ReceiptHandle=queue.receive())
+
+
+def one_partition(queue):
+    queue.configure(leaseTime=3600)
+    queue.push(2)
+    held = queue.pop()
+    in_background(lambda: queue.ack(until("the second message", queue.pop, 900)))
+    yield
+    queue.ack(held)
+
+
+def slow_handler(queue):
+    queue.push()
+    late = queue.pop(leaseSeconds=1)
+    again = queue.pop()
+    queue.ack(late + again)
+    yield
+    # This problem ends after ten minutes without such an ack. A restart saves the wait.
+    queue.cell.restart_second()
+
+
+def slow_sqs_handler(queue):
+    queue.sqs("CreateQueue", Attributes={"VisibilityTimeout": "1"})
+    queue.sqs("SendMessage", MessageBody="slow")
+    for handle in reversed([queue.receive(), queue.receive()]):
+        queue.sqs("DeleteMessage", ReceiptHandle=handle)
+    yield
+
+
+def mistyped_status(queue):
+    queue.push()
+    queue.ack(queue.pop(), "done")
+    queue.drain()
+    yield
+
+
+def abandoned_group(queue):
+    queue.configure(retentionEnabled=True, completedRetentionSeconds=1)
+    queue.pop("old", wait="false")
+    queue.push()
+    queue.drain()
+    yield
+
+
+def forgotten_test(queue):
+    queue.push()
+    queue.pop("__console_test__")
+    queue.drain()
+    queue.age(400)
+    yield
+
+
+def never_read(queue):
+    queue.push()
+    queue.age(400)
+    yield
+    queue.drain()
+
+
+def paused_queue(queue):
+    queue.configure()
+    queue.cell.regent("queue", queue.name, "--pause").check_returncode()
+    yield
+
+
+def full_queue(queue):
+    queue.configure(maxStoredBytes=10_000)
+    queue.push(payload=noise(20_000))
+    queue.drain()
+    yield
+    until("an accepted push", queue.push)
+    queue.drain()
+
+
+def no_retention(queue):
+    queue.push(payload=noise(1_200_000))
+    queue.drain()
+    yield
+
+
+def dead_letter(queue):
+    queue.push()
+    queue.ack(queue.pop(), "dlq")
+    yield
+    queue.cell.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
+
+
+def sqs_redrive(queue):
+    queue.sqs("CreateQueue")
+    arn = queue.sqs("GetQueueAttributes", AttributeNames=["QueueArn"])["Attributes"]["QueueArn"]
+    source = Queue(queue.cell, "source")
+    source.sqs("CreateQueue", Attributes={"RedrivePolicy": f'{{"deadLetterTargetArn":"{arn}","maxReceiveCount":1}}'})
+    source.sqs("SendMessage", MessageBody="bad")
+    source.receive(VisibilityTimeout=0)
+    source.sqs("ReceiveMessage", WaitTimeSeconds=2)
+    yield
+    queue.sqs("PurgeQueue")
+
+
+def short_retention(queue):
+    queue.configure(retentionEnabled=True, retentionSeconds=1)
+    queue.push(3)
+    yield
+
+
+def full_tenant(queue):
+    queue.cell.call("PUT", f"/api/v1/system/limits/{TENANT}", {"storedBytes": 1000})
+    until("a refusal", lambda: queue.push(payload=noise(2000)) is None)
+    queue.drain()
+    yield
+    queue.cell.call("PUT", f"/api/v1/system/limits/{TENANT}", {})
+
+
+def interrupted_move(queue):
+    # A real move needs a second cell. tests/it/moves interrupts one, and finishes it as the doctor advises.
+    queue.cell.sql(f"""INSERT INTO queen.tenant_states (tenant, state, move_id, peer, changed_at)
+                       VALUES ('{MOVING_TENANT}', 'switching', gen_random_uuid(), 'other', now() - interval '1 minute')""")
+    yield
+    queue.cell.sql("DELETE FROM queen.tenant_states")
+
+
+def open_transaction(queue):
+    command = ["psql", "-X", queue.cell.database, "-c", "SELECT pg_current_xact_id(), pg_sleep(900)"]
+    queue.cell.spawn(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    time.sleep(1)
+    queue.cell.sql("DO $$ BEGIN FOR n IN 1..50000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$")
+    yield
+
+
+def push_maintenance(queue):
+    queue.cell.call("POST", "/api/v1/system/maintenance", {"enabled": True})
+    yield
+
+
+def buffered_push(queue):
+    assert queue.push()[0]["status"] == "buffered"
+    yield
+    queue.drain()
+
+
+def quarantined_file(queue):
+    file = queue.cell.second.data_dir / "spool/failed/damaged.buf"
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("damaged")
+    yield
+    file.unlink()
+
+
+def slow_network(queue):
+    queue.cell.proxy.delay = 0.06
+    yield
+    queue.cell.proxy.delay = 0
+
+
+def outage(queue):
+    queue.cell.proxy.close()
+    yield
+    doctor = queue.cell.regent("doctor", broker=queue.cell.second)
+    assert doctor.returncode == 4 and "refused" in doctor.stdout, doctor
+    queue.cell.proxy.open()
+
+
+def errors_of_the_outage(queue):
+    yield
+    queue.cell.restart_second()
+    queue.cell.sql("UPDATE queen.broker_minutes SET bucket = bucket - interval '1 hour'")
+
+
+# Each case has its kind, its severity and optionally its tenant. The cases of one round are problems at the same time.
+ROUNDS = [
+    [
+        (workers_down, "group_lagging", "critical"),
+        (forgotten_pause, "group_paused", "warning"),
+        (sqs_backoff, "slots_held", "warning"),
+        (one_partition, "idle_consumers", "warning"),
+        (abandoned_group, "retention_held", "warning"),
+        (poison_message, "stuck_messages", "critical"),
+        (forgotten_test, "test_consumer", "warning"),
+        (never_read, "no_consumers", "warning", TENANT),
+        (paused_queue, "queue_paused", "warning"),
+        (full_queue, "queue_full", "critical"),
+        (no_retention, "queue_growing", "warning"),
+        (dead_letter, "dead_letters", "warning"),
+        (sqs_redrive, "dead_letters", "warning"),
+        (short_retention, "expired_unread", "warning"),
+    ],
+    [
+        (full_tenant, "tenant_full", "critical", TENANT),
+        (interrupted_move, "move_stuck", "critical"),
+        (open_transaction, "vacuum_blocked", "warning"),
+        (slow_sqs_handler, "late_acks", "warning"),
+        (mistyped_status, "unknown_status", "warning"),
+        (slow_handler, "late_acks", "warning"),
+    ],
+    [
+        (push_maintenance, "maintenance", "warning"),
+        (buffered_push, "spooled", "warning"),
+        (quarantined_file, "quarantined", "warning"),
+        (slow_network, "database_slow", "warning"),
+    ],
+    [(outage, "database_unavailable", "critical")],
+    [(errors_of_the_outage, "database_errors", "warning")],
+]
+# This needs a small file system, which tests/it/commands/storage.rs mounts.
+TESTED_ELSEWHERE = {"disk_filling"}
