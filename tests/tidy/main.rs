@@ -152,7 +152,8 @@ const RANDOMIZED_TESTS: [&str; 4] = [
 
 fn sleeps(source: &Source) -> Vec<String> {
     let of_the_broker = source.under("tests/") || source.under("src/") && source.is_test();
-    if source.path == "tests/it/harness/eventually.rs" || !of_the_broker {
+    // The worker's sleep is its slow job, and waits for nothing.
+    if ["tests/it/harness/eventually.rs", "tests/workers/worker.rs"].contains(&source.path.as_str()) || !of_the_broker {
         return Vec::new();
     }
     let mut found = source.ban(&[concat!("sl", "eep("), concat!("sl", "eep_until(")], "wait with `eventually`");
