@@ -33,6 +33,7 @@ DROP FUNCTION queen.ack_message(text, text, text, text, text, bigint);
 DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint);
 
 ALTER TABLE queen.queues ADD COLUMN removed_options text[], ADD COLUMN options_removed_at timestamptz;
+CREATE INDEX queues_with_removed_options ON queen.queues (options_removed_at) WHERE removed_options IS NOT NULL;
 ALTER TABLE queen.deleted_queues ADD COLUMN had_profile boolean NOT NULL DEFAULT false;
 
 -- The first three columns describe the removal of one message: its partition, the offset from which messages were pushed after the request,

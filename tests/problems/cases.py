@@ -71,6 +71,22 @@ def one_partition(queue):
     queue.ack(held)
 
 
+def whole_backlog_in_one_pop(queue):
+    queue.configure(ordered=False, leaseTime=3600)
+    queue.push(5)
+    held = queue.pop(batch=200)
+    in_background(lambda: queue.ack(until("a further message", queue.pop, 900)))
+    yield
+    queue.ack(held)
+    queue.push()
+
+
+def declared_again(queue):
+    queue.configure(maxConcurrency=3, maxDeliveries=5)
+    queue.configure(leaseTime=30)
+    yield
+
+
 def slow_handler(queue):
     queue.push()
     late = queue.pop(leaseSeconds=1)
@@ -235,6 +251,8 @@ ROUNDS = [
         (forgotten_pause, "group_paused", "warning"),
         (sqs_backoff, "slots_held", "warning"),
         (one_partition, "idle_consumers", "warning"),
+        (whole_backlog_in_one_pop, "large_batches", "warning"),
+        (declared_again, "options_removed", "warning"),
         (abandoned_group, "retention_held", "warning"),
         (poison_message, "stuck_messages", "critical"),
         (forgotten_test, "test_consumer", "warning"),

@@ -27,7 +27,10 @@ impl GroupTotals {
         if let Some(cause) = self.stuck_messages().or_else(|| self.held_slots()) {
             return vec![cause];
         }
-        [self.behind(pops_are_paused), self.idle_consumers(), self.held_retention()].into_iter().flatten().collect()
+        [self.behind(pops_are_paused), self.idle_consumers(), self.large_batches(), self.held_retention()]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Whether the group works off a backlog under a limit. Without consumers, the limit does not explain the backlog.
@@ -166,6 +169,21 @@ impl GroupTotals {
                           need no order, run:";
             let problem = self.problem(Kind::IdleConsumers, "has idle consumers").explained(found, remedy);
             problem.sized(self.consumers.waiting, "waiting").with_queue_command("--set ordered=false")
+        })
+    }
+
+    /// SQS consumers choose their small batches themselves, and usually run them in parallel.
+    fn large_batches(&self) -> Option<Problem> {
+        (self.consumers.waiting > 0 && self.slow_batch > 1 && !self.is_paused && !self.is_sqs).then(|| {
+            let found = format!(
+                "The group has {}, while one consumer has held a batch of {} messages for over ten seconds.",
+                counted(self.consumers.waiting, "waiting consumer"),
+                self.slow_batch
+            );
+            let remedy =
+                "Unless it runs them in parallel, pop with batch=1 or autopilot=true. The default batch is 200.";
+            let problem = self.problem(Kind::LargeBatches, "has batches that leave consumers idle");
+            problem.explained(found, remedy).sized(self.consumers.waiting, "waiting")
         })
     }
 

@@ -51,6 +51,8 @@ pub struct GroupTotals {
     pub delivered_at: Option<DateTime<Utc>>,
     /// The number of messages in flight on an unordered queue.
     pub leased_messages: i64,
+    /// On an unordered queue, the most unfinished messages of one pop that is ten seconds old, by the time in its lease id.
+    pub slow_batch: i64,
     pub is_sqs: bool,
     /// On an SQS queue with `maxConcurrency`, whether all messages in flight are hidden for longer than the queue's default.
     pub is_put_off: bool,
@@ -163,6 +165,10 @@ macro_rules! totals {
                (SELECT count(DISTINCT id) FROM (SELECT unnest(a.lease_ids) AS id UNION ALL \
                   SELECT d.lease_id FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
                     WHERE group_id = a.group_id AND partition_id = u.id AND due_at > statement_timestamp() OFFSET 0) d) l) AS holders, \
+               coalesce((SELECT count(*) FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
+                   WHERE group_id = a.group_id AND partition_id = u.id AND due_at > statement_timestamp() OFFSET 0) d \
+                 WHERE substr(uuid_send(d.lease_id), 1, 6) < substr(int8send((date_part('epoch', statement_timestamp()) * 1000)::bigint - 10000), 3) \
+                 GROUP BY d.lease_id ORDER BY 1 DESC LIMIT 1), 0) AS slow_batch, \
                g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, g.completed_seconds, \
                g.is_group_paused, g.ordered AS is_ordered, g.max_concurrency, g.max_messages_per_second, \
                (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances \
