@@ -69,7 +69,6 @@ CREATE TABLE queen.problems (
     queue       text COLLATE "C",
     group_name  text COLLATE "C",
     since       timestamptz NOT NULL,
-    expires_at  timestamptz,
     title       text NOT NULL,
     found       text NOT NULL,
     remedy      text NOT NULL,

@@ -112,11 +112,6 @@ impl Problems {
         Ok(self.outage().filter(|_| sees_cell).into_iter().chain(stored).collect())
     }
 
-    /// Lists something that happened once, for at most a day. Recording it again for no time ends it.
-    pub async fn record(&self, problem: Problem, listed_for: Duration) -> BrokerResult<()> {
-        Ok(self.store.save_problems(&[], &[(Source::Event(listed_for), problem)]).await?)
-    }
-
     /// Runs the checks unless they ran recently. Returns false if their results did not arrive within `wait_max`.
     pub async fn freshen(self: &Arc<Self>, wait_max: Duration) -> bool {
         let problems = self.clone();

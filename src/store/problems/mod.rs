@@ -2,8 +2,6 @@
 
 pub mod checks;
 
-use std::time::Duration;
-
 use chrono::{DateTime, Utc};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -46,8 +44,6 @@ pub enum Source {
     Cell,
     Backlog(QueueId),
     Broker(Uuid),
-    /// Something that happened once, and is listed for this long, but at most for a day.
-    Event(Duration),
 }
 
 impl Source {
@@ -56,7 +52,6 @@ impl Source {
             Source::Cell => "cell".to_owned(),
             Source::Backlog(queue) => format!("backlog {}", queue.0),
             Source::Broker(id) => format!("broker {id}"),
-            Source::Event(_) => "event".to_owned(),
         }
     }
 }
@@ -73,26 +68,23 @@ pub enum ProblemFilter<'a> {
 /// Writes only the rows that have changed. It locks them by id, and the deletion runs last and skips locked rows, so two
 /// brokers cannot deadlock.
 const SAVE: &str = "WITH found AS MATERIALIZED ( \
-       SELECT DISTINCT ON (p.id) p.*, now() + make_interval(secs => (j ->> 'seconds')::float8) AS until \
-       FROM jsonb_array_elements($2) j, jsonb_populate_record(NULL::queen.problems, j) p), \
+       SELECT DISTINCT ON (id) * FROM jsonb_populate_recordset(NULL::queen.problems, $2)), \
      ended AS (DELETE FROM queen.problems WHERE id = ANY (ARRAY ( \
        SELECT id FROM queen.problems WHERE source = ANY ($1) AND id NOT IN (SELECT id FROM found) FOR UPDATE SKIP LOCKED))) \
      INSERT INTO queen.problems AS p \
-       (id, source, kind, is_critical, tenant, queue, group_name, since, expires_at, title, found, remedy, command, amount, unit) \
-     SELECT id, source, kind, is_critical, tenant, queue, group_name, least(since, now()), until, title, found, remedy, command, amount, unit \
-     FROM found f WHERE until IS NOT NULL OR (SELECT o.since <= least(f.since, now()) + interval '2 seconds' \
+       (id, source, kind, is_critical, tenant, queue, group_name, since, title, found, remedy, command, amount, unit) \
+     SELECT id, source, kind, is_critical, tenant, queue, group_name, least(since, now()), title, found, remedy, command, amount, unit \
+     FROM found f WHERE (SELECT o.since <= least(f.since, now()) + interval '2 seconds' \
          AND (o.source, o.is_critical, o.title, o.found, o.remedy, o.command, o.amount) \
            = (f.source, f.is_critical, f.title, f.found, f.remedy, f.command, f.amount) \
        FROM queen.problems o WHERE o.id = f.id) IS NOT TRUE ORDER BY id \
      ON CONFLICT (id) DO UPDATE SET since = least(p.since, excluded.since), \
-       (source, is_critical, group_name, expires_at, title, found, remedy, command, amount, unit) = (excluded.source, excluded.is_critical, \
-         excluded.group_name, excluded.expires_at, excluded.title, excluded.found, excluded.remedy, excluded.command, excluded.amount, excluded.unit)";
+       (source, is_critical, group_name, title, found, remedy, command, amount, unit) = (excluded.source, excluded.is_critical, \
+         excluded.group_name, excluded.title, excluded.found, excluded.remedy, excluded.command, excluded.amount, excluded.unit)";
 
-/// An expiry more than a day ahead was written by a wrong clock.
 const PURGE: &str = concat!(
     "DELETE FROM queen.problems WHERE id = ANY (ARRAY (SELECT id FROM queen.problems p \
-     WHERE expires_at NOT BETWEEN now() AND now() + interval '25 hours' \
-       OR source LIKE 'broker %' AND source NOT IN (SELECT 'broker ' || id FROM queen.brokers WHERE last_seen > now() - interval '1 minute') \
+     WHERE source LIKE 'broker %' AND source NOT IN (SELECT 'broker ' || id FROM queen.brokers WHERE last_seen > now() - interval '1 minute') \
        OR queue IS NOT NULL AND (SELECT NOT q.fenced AND (p.source NOT LIKE 'backlog %' OR p.source = 'backlog ' || q.id AND (SELECT ",
     has_backlog!(),
     " FROM queen.stats s WHERE s.queue_id = q.id)) FROM queen.queues q WHERE q.tenant = p.tenant AND q.name = p.queue) IS NOT TRUE \
@@ -145,9 +137,8 @@ impl Store {
 }
 
 fn row_of(source: Source, problem: &Problem) -> Value {
-    let seconds = if let Source::Event(listed_for) = source { Some(listed_for.as_secs_f64()) } else { None };
     json!({
-        "id": problem.id, "source": source.name(), "seconds": seconds, "kind": problem.kind, "is_critical": problem.is_critical,
+        "id": problem.id, "source": source.name(), "kind": problem.kind, "is_critical": problem.is_critical,
         "tenant": problem.tenant, "queue": problem.queue, "group_name": problem.group, "since": problem.since.map(|at| at.to_rfc3339()),
         "title": problem.title, "found": problem.found, "remedy": problem.remedy, "command": problem.command,
         "amount": problem.amount, "unit": problem.unit,
