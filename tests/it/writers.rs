@@ -258,7 +258,8 @@ async fn writers_keep_the_size_limit_of_their_queue() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_keep_the_size_limit_of_their_tenant() {
     let db = Database::migrated().await;
-    let process = BrokerProcess::on_with(&db.url, &[("QUEEN_TENANCY_HEADER", "true")]).await;
+    let process =
+        BrokerProcess::on_with(&db.url, &[("QUEEN_TENANCY_HEADER", "true"), ("QUEEN_KV_TRUSTED_PROXY", "true")]).await;
     let bench = Bench::new(&process, db.pool.clone(), TenantSize);
     let limit = async {
         let path = "/api/v1/system/limits/00000000-0000-0000-0000-000000000001";
