@@ -1,0 +1,62 @@
+from collections.abc import Sequence
+from datetime import timedelta
+
+from ._message import PushResult, milliseconds
+
+
+class RegentError(Exception):
+    """The base class of the errors that the client raises."""
+
+
+class RequestError(RegentError):
+    """The broker refused a request, and would refuse it again."""
+
+    def __init__(self, message: str, status: int = 400) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class AuthError(RequestError):
+    """The token is missing, invalid or not allowed to make the request (401 or 403)."""
+
+
+class TooLargeError(RequestError):
+    """The request body is too large (413)."""
+
+
+class UnavailableError(RegentError):
+    """The broker was unreachable, overloaded or without its database. The request may have taken effect."""
+
+    def __init__(self, message: str, status: int | None = None, retry_after: float = 0) -> None:
+        super().__init__(message)
+        self.status, self.retry_after = status, retry_after
+
+
+class PushError(RegentError):
+    """Some messages may not have been stored. `results` has one entry per message. Pushing again with the same ids is safe."""
+
+    def __init__(self, message: str, results: Sequence[PushResult] = ()) -> None:
+        super().__init__(message)
+        self.results = results
+
+
+class TransactionError(RegentError):
+    """The broker rolled back `ack_and_push`, for a reason such as `duplicate` or `ack_rejected`."""
+
+    def __init__(self, message: str, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class RetryLater(Exception):
+    """Raise this in a handler to run the job again after `delay` seconds, without using up a retry."""
+
+    def __init__(self, delay: float | timedelta) -> None:
+        super().__init__(delay)
+        self.delay_ms = milliseconds(delay)
+        if not 0 <= self.delay_ms <= milliseconds(timedelta(days=30)):
+            raise ValueError(f"delay must be from 0 to 30 days, not {delay}")
+
+
+class DeadLetter(Exception):
+    """Raise this in a handler to make the job a dead letter immediately."""

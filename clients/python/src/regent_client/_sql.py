@@ -1,0 +1,64 @@
+"""Pushes and acks on the application's own connection. No driver is imported unless the application uses it."""
+
+import importlib
+import inspect
+from typing import Any, NamedTuple
+
+from ._message import Json, PushResult, encode
+
+
+class Statement(NamedTuple):
+    """A call for each row of a JSON array. The only parameter is text, because drivers differ in how they encode JSON and arrays."""
+
+    call: str
+    rows: str
+
+    def run(self, connection: Any) -> None:
+        if _is_async(connection):
+            raise TypeError(f"{type(connection).__name__} is an asyncio connection, so use it with AsyncRegent")
+        if hasattr(connection, "cursor"):
+            with connection.cursor() as cursor:
+                cursor.execute(*self._arguments(cursor))
+        else:
+            connection.execute(*self._arguments(connection))
+
+    async def run_async(self, connection: Any) -> None:
+        if not _is_async(connection):
+            raise TypeError(f"{type(connection).__name__} is a blocking connection, so use it with Regent")
+        await connection.execute(*self._arguments(connection))
+
+    def _arguments(self, connection: Any) -> tuple[object, object]:
+        text = f"SELECT {self.call} FROM jsonb_array_elements(CAST(CAST(%s AS text) AS jsonb)) m"
+        if _comes_from("sqlalchemy", connection):
+            return importlib.import_module("sqlalchemy").text(text % ":rows"), {"rows": self.rows}
+        if _comes_from("asyncpg", connection):
+            return text % "$1", self.rows
+        return text, [self.rows]
+
+
+def push(items: list[Json]) -> Statement:
+    def row(item: Json) -> list[object]:
+        options = {name: item[name] for name in ("headers", "delayMs") if name in item}
+        return [item["queue"], item.get("partition"), encode(item["payload"]), item["transactionId"], options]
+
+    return Statement("queen.push(m->>0, m->>1, m->>2, m->>3, m->4)", encode([row(item) for item in items]))
+
+
+def staged(items: list[Json]) -> list[PushResult]:
+    return [PushResult(item["transactionId"], "staged") for item in items]
+
+
+def ack(delivery: Json) -> Statement:
+    row = [delivery["leaseId"], delivery["transactionId"], delivery["partitionId"]]
+    return Statement("queen.ack(m->>0, m->>1, partition_id => m->>2)", encode([row]))
+
+
+def _comes_from(package: str, connection: object) -> bool:
+    return any(base.__module__.partition(".")[0] == package for base in type(connection).__mro__)
+
+
+def _is_async(connection: Any) -> bool:
+    # A pool would run the statement on any connection, where it would commit even if the caller rolls back.
+    if hasattr(connection, "acquire") or not (hasattr(connection, "execute") or hasattr(connection, "cursor")):
+        raise TypeError(f"connection must be the connection or session that runs your transaction, not {type(connection).__name__}")
+    return _comes_from("asyncpg", connection) or inspect.iscoroutinefunction(getattr(connection, "execute", None))

@@ -1,0 +1,93 @@
+import type { PushResult } from "./message.js";
+
+/** The base class of the errors that the client throws. */
+export class RegentError extends Error {
+  override name = "RegentError";
+}
+
+/** The broker refused a request, and would refuse it again. */
+export class RequestError extends RegentError {
+  override name = "RequestError";
+
+  constructor(
+    message: string,
+    readonly status: number,
+  ) {
+    super(message);
+  }
+}
+
+/** The token is missing, invalid or not allowed to make the request (401 or 403). */
+export class AuthError extends RequestError {
+  override name = "AuthError";
+}
+
+/** The request body is too large (413). */
+export class TooLargeError extends RequestError {
+  override name = "TooLargeError";
+}
+
+/** The broker was unreachable, overloaded or without its database. The request may have taken effect. */
+export class UnavailableError extends RegentError {
+  override name = "UnavailableError";
+
+  constructor(
+    message: string,
+    readonly status?: number,
+    readonly retryAfterMs = 0,
+  ) {
+    super(message);
+  }
+}
+
+export interface PushFailure {
+  id: string;
+  status: "failed";
+  error: string;
+}
+
+/** Some messages may not have been stored. `results` has one entry per message. Pushing again with the same ids is safe. */
+export class PushError extends RegentError {
+  override name = "PushError";
+
+  constructor(
+    message: string,
+    readonly results: (PushResult | PushFailure)[],
+  ) {
+    super(message);
+  }
+}
+
+/** The broker rolled back `ackAndPush`, for a reason such as `duplicate` or `ack_rejected`. */
+export class TransactionError extends RegentError {
+  override name = "TransactionError";
+
+  constructor(
+    message: string,
+    readonly reason: string,
+  ) {
+    super(message);
+  }
+}
+
+/** The reason of an aborted `job.signal`. */
+export class LeaseLostError extends RegentError {
+  override name = "LeaseLostError";
+}
+
+const RETRY_DELAY_MAX_MS = 30 * 86_400_000;
+
+/** Throw this from a handler to run the job again later, without using up a retry. */
+export class RetryLater extends Error {
+  override name = "RetryLater";
+
+  constructor(readonly delayMs: number) {
+    super(`retry in ${delayMs} ms`);
+    if (!(delayMs >= 0 && delayMs <= RETRY_DELAY_MAX_MS)) throw new RangeError(`delayMs must be from 0 to 30 days, not ${delayMs}`);
+  }
+}
+
+/** Throw this from a handler to make the job a dead letter immediately. */
+export class DeadLetter extends Error {
+  override name = "DeadLetter";
+}
