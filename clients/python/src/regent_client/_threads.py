@@ -5,8 +5,10 @@ import os
 import queue
 import selectors
 import threading
+from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import Any
 
 from ._message import T
@@ -40,42 +42,63 @@ def background() -> LoopThread:
     return _loops.get(pid) or _loops.setdefault(pid, LoopThread())
 
 
+@dataclass(slots=True)
+class Call:
+    function: Callable[[], object]
+    waiter: asyncio.Future[None]
+    has_returned: bool = False
+    error: Exception | None = None
+
+
 class HandlerThreads:
     """Runs handlers in daemon threads. Those of a ThreadPoolExecutor would keep the process alive past the shutdown deadline."""
 
     def __init__(self) -> None:
-        self._calls: queue.SimpleQueue[tuple[Callable[[], object], asyncio.Future[BaseException | None]] | None] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
+        self._returned: deque[Call] = deque()
+        self._will_collect = False
         self._threads = self._busy = 0
 
-    async def run(self, call: Callable[[], object], interrupted: threading.Event) -> None:
-        self._busy += 1
-        if self._busy > self._threads:
+    async def run(self, function: Callable[[], object], interrupted: threading.Event) -> None:
+        if self._busy == self._threads:
             threading.Thread(target=self._serve, name=f"regent-handler-{self._threads}", daemon=True).start()
             self._threads += 1
-        done: asyncio.Future[BaseException | None] = asyncio.Future()
-        self._calls.put((call, done))
+        self._busy += 1
+        self._calls.put(call := Call(function, asyncio.Future()))
         try:
-            error = await asyncio.shield(done)
+            await call.waiter
         except asyncio.CancelledError:
             # A thread cannot be cancelled, so it keeps its slot until it returns.
             interrupted.set()
-            await asyncio.shield(done)
+            if not call.has_returned:
+                call.waiter = asyncio.Future()
+                await call.waiter
             raise
-        finally:
-            self._busy -= 1
-        if error:
-            # SystemExit would end the event loop.
-            raise error if isinstance(error, Exception) else RuntimeError(f"the handler raised {error!r}")
+        if call.error:
+            raise call.error
 
     def close(self) -> None:
         for _ in range(self._threads):
             self._calls.put(None)
 
     def _serve(self) -> None:
-        for call, done in iter(self._calls.get, None):
-            raised = None
+        while call := self._calls.get():
             try:
-                call()
+                call.function()
             except BaseException as error:
-                raised = error
-            done.get_loop().call_soon_threadsafe(done.set_result, raised)
+                # SystemExit would end the event loop.
+                call.error = error if isinstance(error, Exception) else RuntimeError(f"the handler raised {error!r}")
+            self._returned.append(call)
+            # Waking the loop costs more than a quick job, so calls share that.
+            if not self._will_collect:
+                self._will_collect = True
+                call.waiter.get_loop().call_soon_threadsafe(self._collect)
+
+    def _collect(self) -> None:
+        self._will_collect = False
+        while self._returned:
+            call = self._returned.popleft()
+            call.has_returned = True
+            self._busy -= 1
+            if not call.waiter.done():
+                call.waiter.set_result(None)
