@@ -5,6 +5,7 @@ import dataclasses
 import http.client
 import http.server
 import json
+import sys
 import threading
 import time
 
@@ -59,6 +60,11 @@ class Gateway(http.server.ThreadingHTTPServer):
         self.faults = collections.defaultdict(list)
         self.exchanges = []
         threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def handle_error(self, request, client_address):
+        # A long poll often outlives its client or its broker.
+        if not isinstance(sys.exception(), ConnectionError):
+            super().handle_error(request, client_address)
 
     def seen(self, route):
         return [exchange for exchange in self.exchanges if exchange.route == route]

@@ -1,9 +1,7 @@
-"""Installs, lints and builds the programs in examples/. Everything that is generated stays in the cache folder."""
+"""Installs, lints and builds the Go and Java programs in examples/. Everything that is generated stays in the cache folder."""
 
 import dataclasses
 import os
-import pathlib
-import shutil
 import subprocess
 
 import environment
@@ -30,27 +28,8 @@ def call(*command, **options) -> str:
 
 
 def install() -> None:
-    needs = ["npm", "go:golang-go", "javac:default-jdk-headless", f"{os.path.abspath(GSON)}:libgoogle-gson-java"]
+    needs = ["go:golang-go", "javac:default-jdk-headless", f"{os.path.abspath(GSON)}:libgoogle-gson-java"]
     subprocess.run([environment.ROOT / ".ci/install", *needs], check=True)
-
-
-def node_project() -> pathlib.Path:
-    """A copy of the TypeScript example with its dependencies."""
-    source = EXAMPLES / "typescript"
-    home = environment.home_of("typescript", [(source / "package-lock.json").read_text()])
-    for folder in ("src", "dist"):
-        shutil.rmtree(home / folder, ignore_errors=True)
-    shutil.copytree(source, home, dirs_exist_ok=True, ignore=shutil.ignore_patterns("node_modules", "dist", "openapi.d.ts"))
-    if not (home / "ready").exists():
-        call("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=home)
-        (home / "ready").touch()
-    return home
-
-
-def typescript(broker_url: str) -> Programs:
-    home = node_project()
-    call("npm", "run", "build", cwd=home, env={**os.environ, "REGENT_URL": broker_url})
-    return Programs(["node", home / "dist/producer.js"], ["node", home / "dist/consumer.js"])
 
 
 def go() -> Programs:

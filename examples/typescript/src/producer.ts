@@ -1,16 +1,8 @@
 // Pushes a JSON array of orders from standard input. It is safe to run it again with the same orders.
 import { json } from "node:stream/consumers";
-import { parseOrder } from "./order.js";
-import { push, type Item } from "./regent.js";
+import { orders, type Order } from "./orders.js";
 
-const input = await json(process.stdin);
-if (!Array.isArray(input)) throw new Error("expected a JSON array of orders");
-
+const input = (await json(process.stdin)) as Order[];
 // One partition per customer keeps each customer's orders in sequence.
-const items = input
-  .map(parseOrder)
-  .map((order): Item => ({ queue: "orders", partition: order.customer, transactionId: order.id, payload: order }));
-
-for (const result of await push(items, AbortSignal.timeout(120_000))) {
-  console.log(result.transaction_id, result.status);
-}
+const results = await orders.pushMany(input.map((order) => ({ data: order, id: order.id, partition: order.customer })));
+for (const { id, status } of results) console.log(id, status);

@@ -1,0 +1,146 @@
+"""Does what a scenario asks with a Python client, and prints events as lines of JSON. driver.ts is its counterpart.
+
+Database drivers are imported where they are used, because most scenarios need none and should start quickly.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import json
+import os
+import signal
+import sys
+import urllib.parse
+
+from regent_client import AsyncRegent, DeadLetter, Regent, RetryLater
+
+order = json.load(sys.stdin)
+blocking = sys.argv[1] == "blocking"
+regent = (Regent if blocking else AsyncRegent)(order["urls"], token=lambda: order["token"], timeout=order["timeout"])
+queue, next_queue = regent.queue(order["queue"]), regent.queue(order["queue"] + ".next")
+database = order["database"]
+seen = set()
+
+
+def emit(event, **fields):
+    os.write(1, json.dumps({"event": event, **fields}).encode() + b"\n")
+
+
+async def result(value):
+    return await value if inspect.isawaitable(value) else value
+
+
+def finish(coroutine):
+    """Runs a coroutine that never suspends, so that both clients can share the code below."""
+    with contextlib.suppress(StopIteration):
+        coroutine.send(None)
+        raise AssertionError("the blocking client suspended")
+
+
+@contextlib.asynccontextmanager
+async def transaction(driver):
+    if driver == "psycopg":
+        import psycopg
+
+        with psycopg.connect(database) as connection:
+            yield connection
+    elif driver == "psycopg-async":
+        import psycopg
+
+        async with await psycopg.AsyncConnection.connect(database) as connection:
+            yield connection
+    elif driver == "asyncpg":
+        import asyncpg
+
+        async with asyncpg.create_pool(database, min_size=1) as pool, pool.acquire() as connection, connection.transaction():
+            yield connection
+    elif driver == "sqlalchemy":
+        from sqlalchemy import NullPool, create_engine, orm
+
+        with orm.sessionmaker(create_engine(database.replace("postgres:", "postgresql+psycopg:"), poolclass=NullPool)).begin() as session:
+            yield session
+    elif driver == "sqlalchemy-async":
+        from sqlalchemy import NullPool
+        from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+
+        engine = create_async_engine(database.replace("postgres:", "postgresql+asyncpg:"), poolclass=NullPool)
+        async with async_sessionmaker(engine).begin() as session:
+            yield session
+    else:
+        from django.conf import settings
+        from django.db import connection
+        from django.db.transaction import atomic
+
+        url = urllib.parse.urlsplit(database)
+        address = {"NAME": url.path[1:], "USER": url.username, "PASSWORD": url.password, "HOST": url.hostname, "PORT": url.port}
+        if not settings.configured:
+            settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **address}})
+        with atomic():
+            yield connection
+
+
+async def is_interrupted(job):
+    try:
+        return job.lease_lost.wait(0.05) if blocking else await asyncio.sleep(0.05, False)
+    except asyncio.CancelledError:
+        return True
+
+
+async def handle(job):
+    gate, fail, act, sql = map(job.data.get, ("gate", "fail", "act", "sql"))
+    first = job.id not in seen
+    seen.add(job.id)
+    emit("start", id=job.id, partition=job.partition, headers=job.headers, data=job.data)
+    while gate and not os.path.exists(gate):
+        if await is_interrupted(job):
+            return emit("interrupted", id=job.id)
+    if act == "crash":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if act == "later" and first:
+        raise RetryLater(0.1)
+    if act == "dead":
+        raise DeadLetter("hopeless")
+    if act == "forward":
+        await result(job.ack_and_push(next_queue.message({}, id="forwarded")))
+    if sql:
+        async with transaction(sql) as connection:
+            name = f"{job.id}-{'first' if first else 'second'}"
+            await result(next_queue.push({"text": "'\0é"}, id=name, headers={"by": "sql"}, connection=connection))
+            await result(job.ack(connection))
+            if first:
+                raise ValueError("roll back")
+    if fail == "always" or (fail and first):
+        raise ValueError("out of paper \0\ud800")
+    emit("end", id=job.id)
+
+
+async def main():
+    try:
+        if order["command"] == "work":
+            options = {"concurrency": order["concurrency"], "lease_seconds": order["lease"], "shutdown_seconds": order["shutdown"]}
+            await result(queue.work((lambda job: finish(handle(job))) if blocking else handle, group="g", **options))
+        elif order["command"] == "push":
+            pushes = [asyncio.to_thread(queue.push, **item) if blocking else queue.push(**item) for item in order["items"]]
+            for one in await asyncio.gather(*pushes, return_exceptions=True):
+                emit("pushed", status=type(one).__name__ if isinstance(one, Exception) else one.status)
+        else:
+            await result(queue.declare(retry_delay="2s"))
+            # The blocking client goes on in a forked child, as under Gunicorn.
+            if blocking and os.fork():
+                os.wait()
+            else:
+                for name in ("yearly", "yearly", "dropped"):
+                    await result(queue.schedule(name, "0 0 29 2 *", {}, time_zone="Europe/Paris"))
+                if blocking:
+                    os._exit(0)
+            await result(queue.unschedule("dropped"))
+            emit("response", body=await result(regent.request("GET", order["path"])))
+    except Exception as error:
+        emit("error", name=type(error).__name__)
+        raise
+    finally:
+        if not blocking:
+            await regent.close()
+
+
+asyncio.run(main())

@@ -1,0 +1,76 @@
+// Does what a scenario asks with the TypeScript client, and prints events as lines of JSON. driver.py is its counterpart.
+import { existsSync, readFileSync, writeSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { DeadLetter, Regent, RetryLater, type Connection, type Job } from "regent-client";
+
+interface Task {
+  gate?: string;
+  fail?: string;
+  act?: "crash" | "later" | "dead" | "forward";
+  sql?: string;
+}
+
+const order = JSON.parse(readFileSync(0, "utf8"));
+const regent = new Regent({ url: order.urls, token: () => order.token, timeoutMs: order.timeout * 1000 });
+const queue = regent.queue<Task>(order.queue);
+const emit = (event: string, fields = {}) => writeSync(1, `${JSON.stringify({ event, ...fields })}\n`);
+const seen = new Set<string>();
+
+async function transaction(driver: string, body: (connection: Connection) => Promise<void>) {
+  if (driver === "postgres") {
+    const sql = (await import("postgres")).default(order.database);
+    return sql.begin(body).finally(() => sql.end());
+  }
+  const client = new (await import("pg")).default.Client(order.database);
+  await client.connect();
+  try {
+    await client.query("BEGIN");
+    await body(client);
+    await client.query("COMMIT");
+  } finally {
+    await client.end();
+  }
+}
+
+async function handle(job: Job<Task>) {
+  const { gate, fail, act, sql } = job.data;
+  const first = !seen.has(job.id);
+  const next = regent.queue(`${order.queue}.next`);
+  seen.add(job.id);
+  emit("start", { id: job.id, partition: job.partition, headers: job.headers, data: job.data });
+  while (gate && !existsSync(gate)) {
+    if (job.signal.aborted) return emit("interrupted", { id: job.id });
+    await sleep(50);
+  }
+  if (act === "crash") process.kill(process.pid, "SIGKILL");
+  if (act === "later" && first) throw new RetryLater(100);
+  if (act === "dead") throw new DeadLetter("hopeless");
+  if (act === "forward") await job.ackAndPush(next.message({}, { id: "forwarded" }));
+  if (sql) {
+    await transaction(sql, async (connection) => {
+      await next.push({ text: "'\0é" }, { id: `${job.id}-${first ? "first" : "second"}`, headers: { by: "sql" }, connection });
+      await job.ack(connection);
+      if (first) throw new Error("roll back");
+    });
+  }
+  if (fail === "always" || (fail && first)) throw new Error("out of paper \0\ud800");
+  emit("end", { id: job.id });
+}
+
+try {
+  if (order.command === "work") {
+    await queue.work(handle, { group: "g", concurrency: order.concurrency, leaseSeconds: order.lease, shutdownSeconds: order.shutdown });
+  } else if (order.command === "push") {
+    const items: { data: Task; delay?: number }[] = order.items;
+    const pushes = items.map(({ data, delay, ...options }) => queue.push(data, { ...options, delayMs: delay && delay * 1000 }));
+    for (const one of await Promise.allSettled(pushes)) emit("pushed", { status: "value" in one ? one.value.status : one.reason.name });
+  } else {
+    await queue.declare({ retryDelay: "2s" });
+    for (const name of ["yearly", "yearly", "dropped"]) await queue.schedule(name, "0 0 29 2 *", {}, { timeZone: "Europe/Paris" });
+    await queue.unschedule("dropped");
+    emit("response", { body: await regent.request("GET", order.path) });
+  }
+} catch (error) {
+  emit("error", { name: (error as Error).name });
+  throw error;
+}
