@@ -78,7 +78,7 @@ async fn stored(broker: &TestBroker, text: &str) -> i64 {
     sqlx::query_scalar(sql).bind(text.as_bytes()).fetch_one(&broker.db.pool).await.unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_nack_keeps_its_error_until_the_message_is_completed() {
     let (sent, kept) = (format!("secret\u{1}\"\n{}", "é".repeat(900)), format!("secret \"\n{}", "é".repeat(495)));
     for encrypts in [false, true] {
@@ -118,7 +118,7 @@ async fn every_kind_of_nack_keeps_its_error_until_the_message_is_completed() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn erasure_and_seeks_delete_errors() {
     let broker = with_queues(false).await;
     for (queue, _) in KINDS {
@@ -140,7 +140,7 @@ async fn erasure_and_seeks_delete_errors() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_are_exported_and_encrypted_again_with_another_key() {
     let (source, target) = (with_queues(true).await, keyed("2").await);
     for (queue, _) in KINDS {
@@ -154,7 +154,7 @@ async fn errors_are_exported_and_encrypted_again_with_another_key() {
     assert_eq!(stored(&target, "secret").await, 0);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acting_on_all_jobs_leaves_out_the_rest_of_a_failed_batch() {
     let broker = with_queues(false).await;
     for (queue, _) in KINDS {
@@ -188,7 +188,7 @@ async fn acting_on_all_jobs_leaves_out_the_rest_of_a_failed_batch() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_could_lose_or_repeat_work_is_refused() {
     let broker = with_queues(false).await;
     let second = || json!({ "transactionId": "m1" });
@@ -212,7 +212,7 @@ async fn a_change_that_could_lose_or_repeat_work_is_refused() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_and_the_command_line_show_and_change_jobs() {
     let broker = with_queues(false).await;
     for partition in ["a", "b"] {
