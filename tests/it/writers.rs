@@ -1,6 +1,6 @@
 //! Every writer of a payload or of a copy, against the size limits, the disk reserve and encryption.
 //!
-//! Imports and the spool have their own tests, in `transfer` and `messages/encryption.rs`.
+//! The spool and tenant moves are left out, because they would stop the other writers.
 
 use std::io::Read;
 
@@ -41,6 +41,8 @@ const WRITERS: &[(&str, &[Guard])] = &[
     ("sql-many", &[QueueSize, Disk, Encryption]),
     ("sql-delayed", &[QueueSize, Disk, Encryption]),
     ("stream-state", &[TenantSize, Disk]),
+    ("import", &[TenantSize, Disk]),
+    ("import-part", &[Disk]),
     // A full queue must not stop its consumers.
     ("sqs-copy-redrive", &[Disk]),
     ("letter-ack", &[Disk]),
@@ -58,6 +60,7 @@ const WRITERS: &[(&str, &[Guard])] = &[
 /// Counts what is stored for the queue `$1`, in each table.
 const STORED: &str = "WITH p AS (SELECT p.* FROM queen.log_partitions p JOIN queen.queues q ON q.id = queue_id WHERE q.name = $1)
     SELECT ARRAY [(SELECT sum(last_offset + 1)::bigint FROM p),
+        (SELECT count(*) FROM queen.queues WHERE name = $1 || '-restored'), (SELECT count(*) FROM queen.import_parts WHERE $1 = 'import-part'),
         (SELECT count(*) FROM queen.timers WHERE queue = $1), (SELECT count(*) FROM queen.staged_timers WHERE queue = $1),
         (SELECT count(*) FROM queen.staged_messages WHERE queue = $1), (SELECT count(*) FROM queen.kv WHERE ns = $1),
         (SELECT count(*) FROM queen.dead_letters WHERE queue_name = $1), (SELECT count(*) FROM queen.staged_letters WHERE queue_name = $1),
@@ -65,7 +68,7 @@ const STORED: &str = "WITH p AS (SELECT p.* FROM queen.log_partitions p JOIN que
 
 /// A write that is prepared before the guard takes effect.
 enum Write {
-    Post(String, Value),
+    Post(String, String),
     Sqs(&'static str, Value),
     Sql(String),
     Pop(Pop),
@@ -79,7 +82,7 @@ struct Bench {
 }
 
 fn post(path: &str, body: Value) -> Write {
-    Write::Post(path.to_owned(), body)
+    Write::Post(path.to_owned(), body.to_string())
 }
 
 impl Bench {
@@ -149,6 +152,7 @@ impl Bench {
             "trace" => {
                 post("/api/v1/traces", json!({"transactionId": "m", "partitionId": popped.partition_id, "data": {}}))
             }
+            "import" | "import-part" => self.import(queue).await,
             _ => self.copy(queue).await,
         }
     }
@@ -158,6 +162,18 @@ impl Bench {
         let query = self.client.post_json("/streams/v1/queries", &registration).await.expect(200).json();
         let cycle = json!({"query_id": query["query_id"], "partition_id": popped.partition_id, "consumer_group": "g", field: [entry]});
         post("/streams/v1/cycle", cycle)
+    }
+
+    async fn import(&self, queue: &str) -> Write {
+        let file = self.client.get(&format!("/api/v1/export?queue={queue}")).await.expect(200).text;
+        let header = file.lines().next().unwrap().to_owned();
+        let begun = self.client.post(&format!("/api/v1/imports?as={queue}-restored"), header).await.expect(200).json();
+        let path = format!("/api/v1/imports/{}", begun["id"].as_str().unwrap());
+        if queue == "import" {
+            Write::Post(format!("{path}/records?from=0&checksum=0"), file)
+        } else {
+            post(&format!("{path}/parts?upload=1&number=0"), json!("AA=="))
+        }
     }
 
     async fn copy(&self, queue: &str) -> Write {
@@ -201,7 +217,7 @@ impl Bench {
     /// Returns the response, for the message of a failed assertion.
     async fn send(&self, write: &Write) -> String {
         match write {
-            Write::Post(path, body) => self.client.post_json(path, body).await.text,
+            Write::Post(path, body) => self.client.post(path, body.clone()).await.text,
             Write::Sqs(action, parameters) => format!("{:?}", self.sqs.call(action, parameters.clone()).await),
             Write::Sql(sql) => format!("{:?}", sqlx::query(sqlx::AssertSqlSafe(sql.clone())).execute(&self.pool).await),
             Write::Pop(pop) => self.client.pop_reply(pop).await.text,

@@ -215,6 +215,7 @@ impl Transfers {
     /// Stores one piece of an upload for a tenant move. An upload is split into pieces if it is too large for one
     /// request.
     pub async fn store_copy_part(&self, target: Target, part: Part<'_>) -> BrokerResult<()> {
+        self.limits.disk().admit(|| part.bytes.len())?;
         part.store(self.writer(target).await?).await
     }
 

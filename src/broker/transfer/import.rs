@@ -118,6 +118,7 @@ impl Transfers {
 
     /// Stores one piece of an oversized import upload. The caller must have verified that its tenant owns the import.
     pub async fn store_import_part(&self, id: Uuid, part: Part<'_>) -> BrokerResult<()> {
+        self.limits.disk().admit(|| part.bytes.len())?;
         match self.store.begin_writing(TenantId(id), id).await? {
             Some(writer) => part.store(writer).await,
             None => Ok(()),
