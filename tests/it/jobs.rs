@@ -222,6 +222,7 @@ async fn the_console_and_the_command_line_show_and_change_jobs() {
         eventually(PATIENCE, async || broker.get(&format!("/console/{page}")).await.text.contains("502 &lt;b&gt;"))
             .await;
     }
+    assert!(broker.get("/console/message?queue=unordered&partition=a&id=m").await.text.contains("next attempt in "));
     assert!(run(&broker, 0, &["group", "g"], b"").await.0.contains("502 <b>"));
     assert!(run(&broker, 0, &["message", "unordered", "m", "-p", "a"], b"").await.0.contains("502 <b>"));
 

@@ -241,8 +241,21 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         span class={ "state " (health.into_str()) } { (status_text) }
         span { "on queue " a href=(link("queue", &[("name", name), ("group", group)])) { (name) } }
     };
+    // A form on a message's page also leads here.
+    let Selection { text, range, partition, .. } = selection;
+    let address = link(
+        "group",
+        &[
+            ("queue", name),
+            ("name", group),
+            ("text", text.as_str()),
+            ("range", range.as_str()),
+            ("partition", partition.as_str()),
+        ],
+    );
     Page::new(Tab::Groups, format!("{} on queue {name}", group_name(group)), body)
         .with_heading(head)
+        .with_address(address)
         .show(state, visitor)
         .await
 }

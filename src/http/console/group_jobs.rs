@@ -1,10 +1,11 @@
 //! The tables of a consumer group's running and retrying jobs, and the buttons that retry or dead-letter them.
 
+use chrono::Utc;
 use maud::{Markup, html};
 
 use super::forms::{outcome, required};
 use super::frame::{PageResult, Visitor};
-use super::text::{State as Health, count, counted, duration, link, seconds_since};
+use super::text::{State as Health, count, counted, duration, link};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::jobs::actions::{ActionReport, JobAction};
 use crate::broker::jobs::{Job, JobFilter, JobPage, JobState};
@@ -59,7 +60,7 @@ pub async fn section(
 }
 
 fn due_in(job: &Job) -> String {
-    let left = job.row.due_at.filter(|_| !job.row.is_due).map_or(0.0, |at| -seconds_since(at));
+    let left = job.row.due_at.filter(|_| !job.row.is_due).map_or(0.0, |at| (at - Utc::now()).as_seconds_f64());
     if left > 0.0 { format!("in {}", duration(left.ceil())) } else { "now".to_owned() }
 }
 
