@@ -14,6 +14,12 @@ fn pop() -> Pop {
 
 /// Makes the queries that read messages wait until the returned transaction ends.
 async fn hold_reads(db: &Database) -> Transaction<'static, Postgres> {
+    // Claims return no messages, as if all were too large.
+    db.execute(
+        "CREATE OR REPLACE FUNCTION queen.prefetch_segments(partition bigint, first bigint, last bigint, cached_partitions bigint[],
+           cached_from bigint[], cached_to bigint[]) RETURNS bytea LANGUAGE sql AS 'SELECT NULL::bytea'",
+    )
+    .await;
     db.execute(
         "CREATE FUNCTION queen.gate() RETURNS boolean LANGUAGE plpgsql STABLE AS $$ BEGIN
            PERFORM pg_advisory_xact_lock_shared(7) WHERE current_query() LIKE '%u.bytes_max%'; RETURN true; END $$;
