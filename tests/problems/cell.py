@@ -15,7 +15,8 @@ from pathlib import Path
 from broker import Broker, free_port, get
 
 RULES = Path(__file__).resolve().parents[2] / "grafana/alerts/regent.rules.yml"
-FLAGS = ["--stats-interval-ms", "1000", "--retention-interval-ms", "500", "--log-json", "--tenancy-header", "--trusted-proxy"]
+FLAGS = ["--stats-interval-ms", "2000", "--retention-interval-ms", "500", "--log-json", "--tenancy-header", "--trusted-proxy"]
+FLAGS += ["--metrics-flush-ms", "2000", "--pool-checkout-timeout-ms", "15000", "--pool-size", "6"]
 
 
 def until(what, attempt, seconds=120):
@@ -73,7 +74,7 @@ class Cell:
 
     def start_broker(self, name, *flags):
         (self.home / name).mkdir()
-        broker = Broker(self.binary, self.home / name, [*FLAGS, "--metrics-flush-ms", "2000", "--server-id", name, *flags])
+        broker = Broker(self.binary, self.home / name, [*FLAGS, "--server-id", name, *flags])
         self.cleanup.callback(broker.stop)
         broker.start(deadline_seconds=180)
         return broker

@@ -70,7 +70,8 @@ pub enum ProblemFilter<'a> {
 const SAVE: &str = "WITH found AS MATERIALIZED ( \
        SELECT DISTINCT ON (id) * FROM jsonb_populate_recordset(NULL::queen.problems, $2)), \
      ended AS (DELETE FROM queen.problems WHERE id = ANY (ARRAY ( \
-       SELECT id FROM queen.problems WHERE source = ANY ($1) AND id NOT IN (SELECT id FROM found) FOR UPDATE SKIP LOCKED))) \
+       SELECT id FROM queen.problems WHERE (source IN (SELECT unnest($1::text[]))) IS TRUE \
+         AND id NOT IN (SELECT id FROM found) FOR UPDATE SKIP LOCKED))) \
      INSERT INTO queen.problems AS p \
        (id, source, kind, is_critical, tenant, queue, group_name, since, title, found, remedy, command, amount, unit) \
      SELECT id, source, kind, is_critical, tenant, queue, group_name, least(since, now()), title, found, remedy, command, amount, unit \
