@@ -196,7 +196,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let is_paused = queue.paused_groups.iter().any(|paused| paused == group);
     let subject = Subject { queue: name.to_owned(), group: Some(group.to_owned()) };
     let trend = Trend::read(state, visitor, Some(subject), &selection.range).await?;
-    let notes = problems::notes(state, visitor, name, Some(group)).await?;
+    let (notes, _) = problems::notes(state, visitor, name, Some(group)).await?;
     let (retrying, running) = tokio::join!(
         group_jobs::section(state, visitor, &queue, group, JobState::Retrying, selection.retrying.as_deref()),
         group_jobs::section(state, visitor, &queue, group, JobState::Running, selection.running.as_deref()),

@@ -100,8 +100,20 @@ fn first_steps(visitor: &Visitor) -> Markup {
     }
 }
 
-/// Returns a queue's health and status text: "paused", or else those of its least healthy consumer group.
-pub fn health(queue: &str, is_paused: bool, groups: Option<&Groups>) -> (Health, &'static str) {
+/// Returns a queue's health and status text. `is_critical` describes its worst problem, if it has one.
+pub fn health(
+    queue: &str,
+    is_paused: bool,
+    is_critical: Option<bool>,
+    groups: Option<&Groups>,
+) -> (Health, &'static str) {
+    let delivery = delivery_health(queue, is_paused, groups);
+    let listed = is_critical.map(|is_critical| if is_critical { Health::Bad } else { Health::Warn });
+    listed.filter(|state| *state < delivery.0).map_or(delivery, |state| (state, "needs attention"))
+}
+
+/// Returns "paused", or else the health of the queue's least healthy consumer group.
+fn delivery_health(queue: &str, is_paused: bool, groups: Option<&Groups>) -> (Health, &'static str) {
     if is_paused {
         return (Health::Warn, "paused");
     }
@@ -119,7 +131,7 @@ pub fn queue_table(queues: &[RankedQueue], groups: Option<&Groups>, history: &Hi
             } }
             tbody #queues data-live {
                 @for queue in queues {
-                    @let (state, status_text) = health(&queue.name, queue.paused_at.is_some(), groups);
+                    @let (state, status_text) = health(&queue.name, queue.paused_at.is_some(), queue.is_critical, groups);
                     @let is_known = |number: i64| queue.is_known.then_some(number);
                     tr id={ "q-" (row_id(&[&queue.name])) } {
                         td.fill {

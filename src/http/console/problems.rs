@@ -80,14 +80,19 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> PageResult<Findings> {
     Ok(Findings { omitted: omitted(&problems), problems, is_complete })
 }
 
-/// Renders the problems of a queue, with those of one of its groups or of all.
-pub async fn notes(state: &AppState, visitor: &Visitor, queue: &str, group: Option<&str>) -> PageResult<Markup> {
+/// Renders the problems of a queue, with those of one of its groups or of all. Also returns whether the worst is critical.
+pub async fn notes(
+    state: &AppState,
+    visitor: &Visitor,
+    queue: &str,
+    group: Option<&str>,
+) -> PageResult<(Markup, Option<bool>)> {
     let all = state.broker()?.problems();
     let is_complete = all.freshen(CHECK_WAIT).await;
     let per_kind = if group.is_some() { OF_QUEUE_MAX } else { NAMED_MAX };
     let mut problems = all.list(ProblemFilter::Queue(visitor.caller.tenant, queue), per_kind).await?;
     problems.retain(|problem| group.is_none() || problem.group.is_none() || problem.group.as_deref() == group);
-    Ok(html! {
+    let notes = html! {
         div #advice data-live {
             @if !is_complete { span data-soon {} }
             @for problem in &problems {
@@ -100,7 +105,8 @@ pub async fn notes(state: &AppState, visitor: &Visitor, queue: &str, group: Opti
                 }
             }
         }
-    })
+    };
+    Ok((notes, problems.iter().map(|problem| problem.is_critical).max()))
 }
 
 fn remedy(problem: &Problem) -> Markup {

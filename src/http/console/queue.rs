@@ -81,7 +81,7 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
     if !names.contains(&group) && !group.is_empty() {
         names.push(group);
     }
-    let notes = problems::notes(state, visitor, name, None).await?;
+    let (notes, is_critical) = problems::notes(state, visitor, name, None).await?;
     let body = html! {
         (notice)
         (facts(name, figures.as_ref(), &history))
@@ -115,7 +115,7 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
             }
         }
     };
-    let (state_now, status_text) = overview::health(name, queue.paused_at.is_some(), all.as_deref());
+    let (state_now, status_text) = overview::health(name, queue.paused_at.is_some(), is_critical, all.as_deref());
     let head = html! {
         h1 { a href="queues" { "Queues" } " " span.dim { "/" } " " (name) }
         span class={ "state " (state_now.into_str()) } { (status_text) }

@@ -18,6 +18,8 @@ pub(in crate::store) const REASON_CHARS: i32 = 500;
 pub struct RankedQueue {
     pub name: String,
     pub paused_at: Option<DateTime<Utc>>,
+    /// Whether the queue's worst problem is critical, or `None` if it has no problem.
+    pub is_critical: Option<bool>,
     pub is_known: bool,
     pub partitions: i64,
     pub pending: i64,
@@ -130,6 +132,7 @@ pub struct ReasonFilter {
 macro_rules! ranked_columns {
     () => {
         "q.id, q.name, q.namespace, q.task, q.paused_at, s.queue_id IS NOT NULL AS is_known, \
+         (SELECT bool_or(is_critical) FROM queen.problems WHERE tenant = q.tenant AND queue = q.name) AS is_critical, \
          coalesce(s.partitions, 0) AS partitions, coalesce(s.appended - s.evicted, 0) AS total, \
          coalesce(s.pending, 0) AS pending, coalesce(s.processing, 0) AS processing, \
          coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.retained_bytes, 0) AS retained_bytes, \

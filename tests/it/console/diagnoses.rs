@@ -88,6 +88,8 @@ async fn control_characters_are_visible_in_text_and_unchanged_in_forms() {
 async fn a_refresh_updates_the_count_of_problems_in_the_navigation() {
     let broker = TestBroker::start().await;
     give_up(&broker, "q", "p", "g", &[("m", "no card")]).await;
+    page(&broker, "").await;
+    assert!(page(&broker, "queues").await.text.contains(", needs attention"));
     let refreshed = page(&broker.with(&[("x-parts", "needs,nav-problems")]), "").await.text;
     let number = |pattern: &str| Regex::new(pattern).unwrap().captures(&refreshed).expect(pattern)[1].to_owned();
     assert_eq!(number(r#"id="nav-problems" data-live[^>]*><[^>]*>(\d+)"#), number(r"<h1>(\d+) problem"));
