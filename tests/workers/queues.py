@@ -10,9 +10,15 @@ def request(url, body=None, headers=None):
         return json.load(response)
 
 
+def waiting_consumers(queue):
+    """The number of long polls on all brokers, or 0 while the queue has a backlog."""
+    groups = request(f"{queue.url}/api/v1/consumer-groups?consumers=true")
+    return sum(group["consumers"]["waiting"] for group in groups if group["queueName"] == queue.name and not group["totalLag"])
+
+
 class NativeQueue:
     def __init__(self, url, name, lease, is_ordered):
-        self.api, self.name, self.is_ordered = f"{url}/api/v1", name, is_ordered
+        self.url, self.api, self.name, self.is_ordered = url, f"{url}/api/v1", name, is_ordered
         request(f"{self.api}/configure", {"queue": name, "options": {"ordered": is_ordered, "leaseTime": lease, "maxDeliveries": 3}})
 
     def push(self, customers):
