@@ -204,8 +204,8 @@ impl<'a> Run<'a> {
                 prop_assert_eq!(reply["deletedPartitions"].as_u64(), Some(expected as u64), "cursors deleted");
             }
             Op::Purge { partition, to } => {
-                self.age_out(*partition, Aged::Hashes, *to).await;
-                let to = (*to).min(self.model.count(*partition));
+                let to = (*to).min(self.model.purge_limit(*partition));
+                self.age_out(*partition, Aged::Hashes, to).await;
                 self.model.purge(*partition, to);
             }
             Op::Retain { partition, to } => {

@@ -11,6 +11,16 @@ impl Model {
         (first < log.ids.len() && !log.excludes(group, first)).then_some((first, is_running))
     }
 
+    /// The offset from which retention keeps the hashes, because a stored message is leased or waits for a retry.
+    pub fn purge_limit(&self, partition: usize) -> usize {
+        let log = &self.logs[partition];
+        let busy = self
+            .lanes
+            .iter()
+            .filter(|((of, _), lane)| *of == partition && (lane.lease.is_some() || lane.held.is_some()));
+        busy.map(|(_, lane)| lane.next().max(log.stored_from)).min().unwrap_or(log.ids.len())
+    }
+
     pub fn retry_job(&mut self, partition: usize, group: usize) {
         let lane = self.lanes.get_mut(&(partition, group)).unwrap();
         (lane.lease, lane.held) = (lane.lease.filter(|lease| !lease.live), None);
