@@ -46,11 +46,12 @@ def expect(what, actual, expected):
 
 
 def wait_until(what, condition):
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    began = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        if (waited := time.monotonic() - began) > TIMEOUT_SECONDS:
             raise AssertionError(f"timed out waiting for {what}")
-        time.sleep(0.2)
+        # Polling less often leaves a busy machine time for the work.
+        time.sleep(0.1 + waited / 10)
 
 
 class Site(LocalSite):
@@ -149,7 +150,7 @@ class Case:
         self.exits(process)
 
     def output(self, name="out"):
-        return (self.folder / name).read_text(errors="replace") if self.processes else ""
+        return (self.folder / name).read_text(errors="replace").replace("\0", "") if self.processes else ""
 
     def log(self):
         return [json.loads(line) for line in self.output().split("\n")[:-1]]

@@ -101,6 +101,16 @@ def two_brokers(case):
         expect("events", [event["event"] for event in case.log() if event["id"][0] == partition], ["start", "end"] * 40)
 
 
+def slow_broker(case):
+    """Batches grow although each pop takes long"""
+    gateway = Gateway(case.site.first.port)
+    gateway.faults["pop"] += [lambda forward: time.sleep(0.5) or forward()] * 60
+    case.push(quick("a", 60))
+    case.worker(concurrency=1, urls=[gateway.url])
+    case.settle()
+    expect("jobs shared pops", len(gateway.seen("pop")) < 45, True)
+
+
 def repeated_ids(case):
     """The ack of a job completes no other job with the same id"""
     case.declare(dedupWindowSeconds=0)
@@ -215,7 +225,7 @@ ON_BOTH_KINDS = (slow_jobs, killed, crashing_job, sigterm, two_brokers, failures
 # Pairs of a scenario and whether its queue is ordered. The slowest come first.
 SCENARIOS = [
     *itertools.product(ON_BOTH_KINDS, (True, False)),
-    *((scenario, True) for scenario in (lost_lease, repeated_ids, pushes, push_faults, declarations, refusals)),
+    *((scenario, True) for scenario in (slow_broker, lost_lease, repeated_ids, pushes, push_faults, declarations, refusals)),
 ]
 # These disturb the brokers, so nothing else runs beside them.
 DISRUPTIVE = [(restarts, True), (restarts, False)]

@@ -125,6 +125,7 @@ export class Worker<T> {
       this.#polledAt = performance.now();
       const url = `${path}&batch=${batch}&partitions=${batch}`;
       const popped = await this.http.send<{ leaseId: string; messages: Delivery[] } | undefined>("GET", url, undefined, limits);
+      if (popped?.messages.length !== batch) this.#pace.decay();
       if (popped?.messages.length) this.#accept(new Lease(popped.leaseId, this.#leaseMs), popped.messages);
     }
   }
@@ -213,7 +214,8 @@ export class Worker<T> {
 
   #tick(): void {
     const now = performance.now();
-    this.#pace.decay();
+    // Waiting for a slow broker must not shrink the batches, which would load it even more.
+    if (this.#slots.size > 0) this.#pace.decay();
     if (this.#stopping && now - this.#polledAt > POP_GRACE_MS) this.#polling.abort();
     const stale = this.#waiting.filter((lane) => this.#stopping || now - lane.lease.receivedAt > WAIT_MAX_MS);
     this.#handBack(this.#waiting.splice(0, stale.length));

@@ -20,6 +20,9 @@ class LoopThread:
     def __init__(self) -> None:
         # A forked child would share an epoll instance with its parent, and unregister the parent's sockets when it exits.
         self._loop = asyncio.SelectorEventLoop(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+        # Nor should the child report its parent's connections as unclosed.
+        pid = os.getpid()
+        self._loop.set_exception_handler(lambda loop, context: loop.default_exception_handler(context) if os.getpid() == pid else None)
         threading.Thread(target=self._loop.run_forever, name="regent-client", daemon=True).start()
 
     def start(self, work: Coroutine[Any, Any, T]) -> Future[T]:

@@ -147,6 +147,8 @@ class Worker:
                 return
             batch, self._polled_at = self._demand(), monotonic()
             popped = await self.http.send("GET", f"{path}&batch={batch}&partitions={batch}", total=math.inf, attempt=POLL_SECONDS + 10)
+            if not popped or len(popped["messages"]) < batch:
+                self._pace.decay()
             if popped and popped["messages"]:
                 self._accept(Lease(popped["leaseId"], self.lease_seconds), popped["messages"])
                 # Quick jobs finish now, and make the next pop larger.
@@ -237,7 +239,9 @@ class Worker:
         while True:
             await asyncio.sleep(TICK_SECONDS)
             now = monotonic()
-            self._pace.decay()
+            # Waiting for a slow broker must not shrink the batches, which would load it even more.
+            if self._slots:
+                self._pace.decay()
             while self._waiting and now - self._waiting[0].lease.received_at > WAIT_MAX_SECONDS:
                 self._hand_back(self._waiting.popleft())
             self._leases = {lease for lease in self._leases if lease.users and now < lease.expires_at}
