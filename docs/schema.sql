@@ -156,6 +156,7 @@ CREATE TABLE queen.log_txns (
     created_at   timestamptz NOT NULL,
     hashes       bytea NOT NULL,
     dated        boolean NOT NULL DEFAULT false,
+    shifted_by   smallint,
     PRIMARY KEY (partition_id, base_offset),
     CHECK ((octet_length(hashes) % 16) = 0)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1, autovacuum_vacuum_insert_scale_factor = 0.3, toast_tuple_target = 8160,

@@ -96,6 +96,9 @@ ALTER TABLE queen.stats ADD COLUMN check_at timestamptz;
 -- One broker at a time recomputes the statistics of a queue.
 ALTER TABLE queen.stats ADD COLUMN summed_by uuid, ADD COLUMN summing_at timestamptz;
 
+-- How many offsets later than expected a shared append has stored the row, if any (src/store/messages/shared.rs).
+ALTER TABLE queen.log_txns ADD COLUMN shifted_by smallint;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/ack/functions/last_errors.sql
@@ -822,7 +825,8 @@ BEGIN
         INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames)
         SELECT id, base, at, count, bytes, frames FROM written),
     txns AS (
-        INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) SELECT id, base, at, hashes, dated FROM written),
+        INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated, shifted_by)
+        SELECT id, base, at, hashes, dated, nullif(w.shift, 0) FROM written w),
     -- Registers the partitions that had no segments (kind 0) or no hashes (kind 1) for retention.
     listed AS (
         INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)

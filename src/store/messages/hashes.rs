@@ -235,6 +235,20 @@ impl AppendTx {
         found.iter().map(stored_hashes_of).collect()
     }
 
+    /// Returns the shift (`shared.rs`) of each row that has one, and whose messages retention has deleted.
+    pub async fn shifts_of_deleted(&mut self, rows: &[StoredHashes]) -> StoreResult<Vec<Option<i64>>> {
+        sqlx::query_scalar(
+            "SELECT (SELECT t.shifted_by::bigint FROM queen.log_txns t WHERE t.partition_id = u.id AND t.base_offset = u.base \
+               AND u.base < (SELECT p.log_start FROM queen.log_partitions p WHERE p.id = u.id)) \
+             FROM unnest($1::bigint[], $2::bigint[]) WITH ORDINALITY AS u (id, base, nth) ORDER BY u.nth",
+        )
+        .bind(rows.iter().map(|row| row.partition.0).collect::<Vec<_>>())
+        .bind(rows.iter().map(|row| row.base_offset.0).collect::<Vec<_>>())
+        .fetch_all(&mut *self.tx)
+        .timed("deduplication probe")
+        .await
+    }
+
     /// For each (partition, offset, maximum age), reads the row of transaction id hashes that covers the offset. A row
     /// that is older than its maximum age is omitted.
     pub async fn hashes_at(&mut self, positions: &[(PartitionId, Offset, Duration)]) -> StoreResult<Vec<StoredHashes>> {

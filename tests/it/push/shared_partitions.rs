@@ -134,14 +134,15 @@ async fn a_lost_response_or_a_late_statement_stores_nothing_twice_without_dedupl
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_spool_finds_a_shifted_message_by_its_hash_or_its_segment() {
-    for retention in [
-        "WITH gone AS (DELETE FROM queen.log_txns) UPDATE queen.log_partitions SET txns_start = last_offset + 1",
-        "WITH gone AS (DELETE FROM queen.log_segments) UPDATE queen.log_partitions SET log_start = last_offset + 1",
-    ] {
+    let hashes =
+        "WITH gone AS (DELETE FROM queen.log_txns) UPDATE queen.log_partitions SET txns_start = last_offset + 1";
+    let segments =
+        "WITH gone AS (DELETE FROM queen.log_segments) UPDATE queen.log_partitions SET log_start = last_offset + 1";
+    for (retention, item) in [(hashes, without_id()), (segments, without_id()), (segments, items(&["a"]))] {
         let (db, proxy, broker, _other) = in_turn(json!({ "dedupWindowSeconds": 0 })).await;
         let mut holder = db.pool.begin().await.unwrap();
         sqlx::query("SELECT FROM queen.log_partitions FOR UPDATE").execute(&mut *holder).await.unwrap();
-        let (results, ()) = tokio::join!(broker.push(without_id()), async {
+        let (results, ()) = tokio::join!(broker.push(item), async {
             eventually(PATIENCE, async || db.lock_waits("%queen.append_shared%").await == 1).await;
             proxy.go_down();
         });

@@ -88,6 +88,7 @@ impl Append<'_> {
         }
         if parts.iter().any(|part| !part.tried.is_empty()) {
             runs.extend(Box::pin(self.search_retried(parts)).await?);
+            Box::pin(self.recognize_deleted(parts, &runs)).await?;
         }
         self.take_originals(parts, &runs).await
     }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::originals::stored_ids;
 use super::{Append, Original, Part};
-use crate::ids::{Offset, TransactionHash};
+use crate::ids::{Offset, PartitionId, TransactionHash};
 use crate::store::StoreResult;
 use crate::store::messages::hashes::{HashesSince, StoredHashes};
 use crate::store::messages::segments::Span;
@@ -42,6 +42,30 @@ impl Append<'_> {
             }
         }
         Ok(rows)
+    }
+
+    /// Records the retried messages in shifted `rows` whose segments, and so their ids, are deleted. The key alone could
+    /// belong to another message, so the offset that the row's writer expected must match too.
+    pub(super) async fn recognize_deleted(&mut self, parts: &[Part<'_>], rows: &[StoredHashes]) -> StoreResult<()> {
+        let mut expected: HashMap<(PartitionId, i64, TransactionHash), (usize, Uuid)> = HashMap::new();
+        for part in parts {
+            let Some(partition) = self.partition(part.nth) else { continue };
+            for ((at, hash), id) in part.tried.iter().zip(&part.packed.hashes).zip(&part.packed.ids) {
+                expected.extend(at.map(|at| ((partition.id(), at.0, *hash), (part.nth, *id))));
+            }
+        }
+        let shifts = self.tx.shifts_of_deleted(rows).await?;
+        for (row, shift) in rows.iter().zip(shifts) {
+            let Some(shift) = shift else { continue };
+            for (offset, hash) in (row.base_offset.0..).zip(&row.hashes) {
+                if let Some(&(nth, id)) = expected.get(&(row.partition, offset - shift, *hash))
+                    && let Some(partition) = self.partition_mut(nth)
+                {
+                    partition.found(*hash, Original { offset: Offset(offset), id, age: row.age });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the ranges in which retried messages may be stored, each with the index of its partition.

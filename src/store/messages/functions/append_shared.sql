@@ -65,7 +65,8 @@ BEGIN
         INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames)
         SELECT id, base, at, count, bytes, frames FROM written),
     txns AS (
-        INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) SELECT id, base, at, hashes, dated FROM written),
+        INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated, shifted_by)
+        SELECT id, base, at, hashes, dated, nullif(w.shift, 0) FROM written w),
     -- Registers the partitions that had no segments (kind 0) or no hashes (kind 1) for retention.
     listed AS (
         INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
