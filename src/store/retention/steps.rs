@@ -58,7 +58,7 @@ const RESCHEDULE: &str = concat!(
        SELECT u.* FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::bigint[]) AS u (queue_id, token) OFFSET 0) u \
        CROSS JOIN LATERAL (SELECT FROM queen.retention_queues WHERE queue_id = u.queue_id AND kind = u.kind FOR UPDATE SKIP LOCKED) r), \
      gone AS (DELETE FROM queen.retention_queues r USING seen s WHERE r.queue_id = ANY (ARRAY[s.queue_id]) AND r.kind = ANY (ARRAY[s.kind]) \
-       AND NOT EXISTS (SELECT 1 FROM queen.queues q WHERE q.id = s.queue_id)) \
+       AND (SELECT 1 FROM queen.queues q WHERE q.id = s.queue_id) IS NULL) \
      UPDATE queen.retention_queues r SET check_at = coalesce(n.at, 'infinity') FROM ( \
        SELECT s.queue_id, s.kind, s.token, CASE WHEN w.seconds IS NOT NULL THEN greatest( \
            least(f.oldest_at, statement_timestamp()) + make_interval(secs => w.seconds), \
