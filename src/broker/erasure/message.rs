@@ -6,6 +6,7 @@
 //!
 //! A removal that continues in the background keeps later pushes of the id. Timers and pushes from SQL are told apart by
 //! their time. The log is cut where it ended once the older ones were deleted, because until then they could enter it.
+//! A request that cannot get this far fails, so that its caller does not push the id again yet.
 
 use std::time::{Duration, Instant};
 
@@ -41,6 +42,8 @@ pub(super) struct Removal<'a> {
     erasure: Option<Uuid>,
     /// Whether a request is waiting for the result.
     is_awaited: bool,
+    /// Whether the end of the log is recorded, so that later pushes are safe.
+    is_bounded: bool,
     renewed_at: Instant,
     /// When to stop waiting for locks.
     deadline: Instant,
@@ -58,6 +61,7 @@ impl<'a> Removal<'a> {
             wanted: Wanted::new(id),
             erasure: None,
             is_awaited: true,
+            is_bounded: false,
             renewed_at: Instant::now(),
             deadline: Instant::now(),
             evicted_below: Offset(0),
@@ -85,7 +89,7 @@ impl<'a> Removal<'a> {
         }
         match result {
             Ok(()) => Ok(Erased { is_complete: true, ..self.erased }),
-            Err(BrokerError::Overloaded { .. }) => Ok(self.erased),
+            Err(BrokerError::Overloaded { .. }) if self.is_bounded || !is_awaited => Ok(self.erased),
             Err(error) => Err(error),
         }
     }
@@ -129,6 +133,7 @@ impl<'a> Removal<'a> {
             if let Some(erasure) = self.erasure.filter(|_| searched_below == Offset(0)) {
                 let bound = eraser.store.bound_removal(erasure, partition, ends.end).await?;
                 self.wanted.below = (!self.is_awaited).then_some(bound);
+                self.is_bounded = true;
             }
             let span = Span { partition, first: ends.start.max(searched_below), last: Offset(ends.end.0 - 1) };
             self.search(queue, span).await?;

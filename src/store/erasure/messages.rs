@@ -28,6 +28,15 @@ const RECEIVERS: &str = concat!(
     " END"
 );
 
+/// An SQL condition for the unfinished removal `$1`, and for the earlier requests that it repeats.
+macro_rules! is_attempt {
+    () => {
+        " id = ANY (ARRAY (SELECT o.id FROM queen.erasures e, \
+           LATERAL (SELECT * FROM queen.erasures WHERE phase = 'message' AND erased_at <= e.erased_at OFFSET 0) o \
+         WHERE e.id = $1 AND (o.tenant, o.queue, o.partition, o.txn) = (e.tenant, e.queue, e.partition, e.txn))) "
+    };
+}
+
 /// The result of deleting one batch of a message's timers, dead letters or pushes from SQL.
 #[derive(Debug, sqlx::FromRow)]
 pub struct DeletedSources {
@@ -73,10 +82,11 @@ impl Store {
 
     /// Ends a removal, and the earlier attempts that it has repeated. Those would otherwise remove a later push of the id.
     pub async fn end_removal(&self, id: Uuid) -> StoreResult<()> {
-        let sql = "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL, \
-              history_from = greatest(history_from, clock_timestamp()) WHERE id = ANY (ARRAY ( \
-            SELECT o.id FROM queen.erasures e, LATERAL (SELECT * FROM queen.erasures WHERE phase = 'message' AND erased_at <= e.erased_at OFFSET 0) o \
-            WHERE e.id = $1 AND (o.tenant, o.queue, o.partition, o.txn) = (e.tenant, e.queue, e.partition, e.txn)))";
+        let sql = concat!(
+            "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL, \
+               history_from = greatest(history_from, clock_timestamp()) WHERE",
+            is_attempt!()
+        );
         sqlx::query(sql).bind(id).execute(&self.pool).timed(DURING).await.map(drop)
     }
 
@@ -134,11 +144,15 @@ impl Store {
         query.execute(&self.pool).timed(DURING).await.map(drop)
     }
 
-    /// Records where the log ends, unless an earlier attempt has. Returns the offset from which messages are newer than
-    /// the removal, which is 0 if the partition has been re-created.
+    /// Records where the log ends, for each attempt that has not yet done so. Returns the offset from which messages are
+    /// newer than the removal, which is 0 if it has ended or the partition has been re-created.
     pub async fn bound_removal(&self, id: Uuid, partition: PartitionId, end: Offset) -> StoreResult<Offset> {
-        let sql = "UPDATE queen.erasures SET partition_id = coalesce(partition_id, $2), log_end = coalesce(log_end, $3) \
-            WHERE id = $1 RETURNING CASE WHEN partition_id = $2 THEN log_end ELSE 0 END";
+        let sql = concat!(
+            "WITH bounded AS (UPDATE queen.erasures \
+               SET partition_id = coalesce(partition_id, $2), log_end = coalesce(log_end, $3) WHERE",
+            is_attempt!(),
+            "RETURNING id, partition_id, log_end) SELECT log_end FROM bounded WHERE id = $1 AND partition_id = $2"
+        );
         let query = sqlx::query_scalar(sql).bind(id).bind(partition.0).bind(end.0);
         let bound: Option<i64> = query.fetch_optional(&self.pool).timed(DURING).await?;
         Ok(Offset(bound.unwrap_or(0)))

@@ -9,6 +9,7 @@ use crate::harness::{BrokerProcess, PATIENCE, TestBroker, eventually};
 
 /// Saves the wait until another broker takes over.
 const ABANDON: &str = "UPDATE queen.erasures SET stepped_at = stepped_at - interval '1 minute'";
+const BEGIN_REMOVAL: &str = "SELECT queen.begin_erasure(gen_random_uuid(), queen.default_tenant(), 'q', 'p', 'b')";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_broker_finishes_the_erasure_of_a_killed_one_and_keeps_later_messages() {
@@ -94,10 +95,12 @@ async fn a_removal_in_the_background_keeps_later_pushes_of_its_id() {
     sqlx::query("SELECT queen.ack($1)").bind(lease).execute(&mut *tx).await.unwrap();
     let (client, path) = (process.client(), "/api/v1/resources/queues/q/partitions/p/messages/b");
     let kill = async {
-        let sql = "SELECT EXISTS (SELECT FROM queen.erasures WHERE log_end IS NOT NULL)";
+        let sql = "SELECT (SELECT log_end FROM queen.erasures ORDER BY erased_at OFFSET 1 LIMIT 1) IS NOT NULL";
         eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
         process.kill();
     };
+    // The request repeats one whose broker died at once.
+    broker.db.execute(BEGIN_REMOVAL).await;
     let _ = tokio::join!(client.try_send(Method::DELETE, path, None), kill);
     let mut postponed = harmless("b");
     postponed["delayMs"] = 7_200_000.into();
@@ -118,10 +121,24 @@ async fn a_removal_in_the_background_finds_an_older_timer_that_has_fired_meanwhi
     broker.push(json!([harmless("a"), delayed])).await;
     // No broker can adopt the removal before this commits.
     let mut tx = broker.db.pool.begin().await.unwrap();
-    let begin = "SELECT queen.begin_erasure(gen_random_uuid(), queen.default_tenant(), 'q', 'p', 'b')";
-    sqlx::query(begin).execute(&mut *tx).await.unwrap();
+    sqlx::query(BEGIN_REMOVAL).execute(&mut *tx).await.unwrap();
     broker.db.execute("UPDATE queen.timers SET fire_at = now()").await;
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
+    tx.commit().await.unwrap();
+    broker.db.execute(ABANDON).await;
+    wait_for_phase(&broker.db, "removed").await;
+    assert_erased(&broker.db).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_is_not_accepted_while_it_could_take_a_later_push() {
+    let broker = TestBroker::start().await;
+    let mut delayed = secret("b");
+    delayed["delayMs"] = 3_600_000.into();
+    broker.push(json!([harmless("a"), delayed])).await;
+    let mut tx = broker.db.pool.begin().await.unwrap();
+    sqlx::query("SELECT FROM queen.timers FOR UPDATE").execute(&mut *tx).await.unwrap();
+    delete(&broker, "q/partitions/p/messages/b").await.expect(429);
     tx.commit().await.unwrap();
     broker.db.execute(ABANDON).await;
     wait_for_phase(&broker.db, "removed").await;
