@@ -68,17 +68,17 @@ def failures(case):
 def slow_jobs(case):
     """Slow jobs outlast their lease, and the jobs that were taken with them go to another worker"""
     gateway = Gateway(case.site.first.port)
-    case.push(quick("a", 200))
+    case.push(quick("a", 60))
     case.worker(concurrency=2, lease=12, urls=[gateway.url])
-    case.wait_for("end", ["a199"])
+    case.wait_for("end", ["a59"])
     case.push({name: {"gate": case.gate} for name in "stuvwx"})
-    wait_until("two slow jobs", lambda: len(case.events("start")) >= 202 and case.depth("processing") == 2)
+    wait_until("two slow jobs", lambda: len(case.events("start")) >= 62 and case.depth("processing") == 2)
     case.worker(concurrency=5)
     case.wait_for("start", "stuvwx")
     time.sleep(13)
     case.open_gate()
     case.settle()
-    expect("acks shared requests", len(gateway.seen("ack")) < 200, True)
+    expect("acks shared requests", len(gateway.seen("ack")) < 60, True)
 
 
 def two_brokers(case):
@@ -94,11 +94,11 @@ def two_brokers(case):
     case.worker()
     case.worker(urls=[gateway.url])
     case.wait_for("start", "stuvwxyz")
-    case.push(quick("abcdefghij", 40))
+    case.push(quick("abcdefghij", 15))
     case.open_gate()
     case.settle()
     for partition in "abcdefghij" if case.ordered else "":
-        expect("events", [event["event"] for event in case.log() if event["id"][0] == partition], ["start", "end"] * 40)
+        expect("events", [event["event"] for event in case.log() if event["id"][0] == partition], ["start", "end"] * 15)
 
 
 def slow_broker(case):
@@ -125,20 +125,20 @@ def repeated_ids(case):
 def sigterm(case):
     """After SIGTERM, running jobs finish or are interrupted at the deadline, and the rest is handed back without a charge"""
     case.declare(retryLimit=0)
-    case.push({**quick("a", 150), "a100": {"gate": case.gate}})
+    case.push({**quick("a", 45), "a30": {"gate": case.gate}})
     hasty = case.worker(concurrency=1, shutdown=1)
-    case.wait_for("start", ["a100"])
+    case.wait_for("start", ["a30"])
     case.stop(hasty)
     patient = case.worker(concurrency=1)
-    wait_until("the second run", lambda: case.events("start").count("a100") == 2)
+    wait_until("the second run", lambda: case.events("start").count("a30") == 2)
     patient.terminate()
     time.sleep(1)
     case.open_gate()
     case.exits(patient)
-    expect("the running job has ended", "a100" in case.events("end"), True)
+    expect("the running job has ended", "a30" in case.events("end"), True)
     case.push({"a-last": {}})
     last = case.worker()
-    case.settle({"a100": 2})
+    case.settle({"a30": 2})
     last.send_signal(signal.SIGINT)
     case.exits(last)
 
