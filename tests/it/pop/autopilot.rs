@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Client, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
+use crate::harness::{Broker, Client, Pop, Road, TestBroker, numbered};
 
 fn pop(group: &str) -> Pop {
     Pop::queue("q").group(group).all().set("autopilot", "true")
@@ -71,15 +71,14 @@ async fn a_backlog_of_partitions_widens_the_sweep() {
     fill(&broker, 400).await;
     let mut widest = 0;
     let mut served = 0;
-    eventually(PATIENCE, async || {
+    while served < 400 {
         let popped = broker.pop(&pop("g")).await;
+        assert!(!popped.is_empty(), "only {served} were delivered");
         served += popped.messages.len();
-        let Some(chosen) = popped.autopilot else { return true };
+        let chosen = popped.autopilot.unwrap();
         assert!(popped.partitions_claimed <= chosen.partitions, "{chosen:?}");
         widest = widest.max(popped.partitions_claimed);
-        served == 400
-    })
-    .await;
+    }
     assert_eq!(served, 400);
     assert!((8..=100).contains(&widest), "{widest}: wider than at first, never more than the batch could fill");
     broker.delete_queue("q").await;
