@@ -23,7 +23,7 @@ pub(super) async fn check(store: &Store) -> BrokerResult<Vec<Problem>> {
 
 /// The problem of a queue with a backlog, apart from those of its groups.
 pub(super) fn of_backlog(queue: &Backlog) -> Option<Problem> {
-    let Some(redriven_at) = queue.redriven_at else { return without_consumers(queue) };
+    let Some(redriven_at) = queue.redriven_at else { return old_backlog(queue) };
     ((queue.at - redriven_at).num_hours() < 1).then(|| {
         let found = format!("This SQS dead-letter queue holds {}.", counted(queue.pending, "message"));
         let remedy = "Fix the cause, and then move them back with StartMessageMoveTask, or purge the queue.";
@@ -32,13 +32,18 @@ pub(super) fn of_backlog(queue: &Backlog) -> Option<Problem> {
     })
 }
 
-fn without_consumers(queue: &Backlog) -> Option<Problem> {
+fn old_backlog(queue: &Backlog) -> Option<Problem> {
     let is_old = (queue.at - queue.deliverable_at?).num_seconds() >= FAR_BEHIND_SECONDS;
-    (is_old && !queue.has_groups && !queue.is_paused).then(|| {
-        let problem = Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(
+    (is_old && (queue.is_too_large || !queue.has_groups) && !queue.is_paused).then(|| {
+        let problem = if queue.has_groups {
+            Kind::GroupLagging.of_queue(queue.tenant, &queue.name, "has an old backlog").explained(
+                "A message has been pending for over five minutes. The queue is too large to check each group.",
+                "Check that the consumers of all its groups are running and keep up.",
+            )
+        } else { Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(
             "No consumer group is registered on this queue.",
             "Start a consumer, or check that the producers use the right queue name.",
-        );
+        ) };
         Problem { since: queue.deliverable_at, ..problem.pending(queue.pending) }
     })
 }

@@ -121,7 +121,7 @@ pub fn row_id(names: &[&str]) -> String {
 /// The group whose chart belongs to a problem.
 fn charted(problem: &Problem) -> Option<Subject> {
     let queue = problem.queue.clone().filter(|_| problem.known_kind() == Some(Kind::GroupLagging))?;
-    Some(Subject { queue, group: problem.group.clone() })
+    Some(Subject { queue, group: Some(problem.group.clone()?) })
 }
 
 pub async fn list(state: &AppState, visitor: &Visitor, problems: &[Problem]) -> PageResult<Markup> {

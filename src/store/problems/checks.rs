@@ -26,24 +26,29 @@ macro_rules! has_backlog {
 pub(super) use has_backlog;
 
 /// Takes the queues whose check is most overdue. A group costs as much as ten cursors. The large queues together get
-/// 2,000 cursors per second, which is about 1% of a core.
+/// 2,000 cursors per second, which is about 1% of a core, and a fifth of that after ten minutes without a push. A queue
+/// whose turn would come less than every 20 minutes is too large: its cursors are not read.
 const TAKE_BACKLOGS: &str = concat!(
     "WITH backlogs AS MATERIALIZED (SELECT queue_id, partitions, pending, oldest_pending_at, last_write_at, check_at FROM queen.stats s WHERE ",
     has_backlog!(),
-    "), due AS MATERIALIZED (SELECT s.*, g.groups, c.cursors, c.cursors > $1::bigint / 2 AS is_large \
+    "), due AS MATERIALIZED (SELECT s.*, g.groups, w.seconds, w.seconds > 1200 AS is_too_large, w.seconds BETWEEN 1 AND 1200 AS is_large, \
+         CASE WHEN w.seconds > 1200 THEN 10 ELSE c.cursors END AS cursors \
        FROM (SELECT * FROM backlogs WHERE (check_at BETWEEN clock_timestamp() AND now() + interval '61 minutes') IS NOT TRUE \
              ORDER BY check_at NULLS FIRST LIMIT 1000) s, \
          LATERAL (SELECT count(*) AS groups FROM (SELECT FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[s.queue_id]) \
            ORDER BY g.queue_id, g.name LIMIT 10000) g) g, \
-         LATERAL (SELECT g.groups * (s.partitions + 10) AS cursors) c), \
+         LATERAL (SELECT g.groups * (s.partitions + 10) AS cursors) c, \
+         LATERAL (SELECT CASE WHEN c.cursors > $1::bigint / 2 \
+           THEN c.cursors / 2000 * greatest((SELECT count(*) FROM backlogs WHERE partitions > 5000), 1) ELSE 0 END AS seconds) w), \
      taken AS MATERIALIZED (SELECT * FROM (SELECT *, \
            sum(cursors) OVER (PARTITION BY is_large ORDER BY check_at NULLS FIRST, queue_id) - cursors AS before FROM due) d \
        WHERE before < $1 AND ($2 OR NOT is_large)), \
      postponed AS (UPDATE queen.stats s SET check_at = now() + make_interval(secs => CASE WHEN t.is_large \
-         THEN least(t.cursors / 2000 * greatest((SELECT count(*) FROM backlogs WHERE partitions > 5000), 1), 3600) ELSE 0 END) \
+         THEN least(t.seconds * CASE WHEN t.last_write_at < now() - interval '10 minutes' THEN 5 ELSE 1 END, 3600) ELSE 0 END) \
        FROM taken t, LATERAL (SELECT ctid AS address FROM queen.stats WHERE queue_id = t.queue_id FOR NO KEY UPDATE SKIP LOCKED) l \
        WHERE s.ctid = l.address) \
-     SELECT q.id, q.tenant, q.name, t.pending, t.is_large, t.groups > 0 AS has_groups, q.paused_at IS NOT NULL AS is_paused, now() AS at, \
+     SELECT q.id, q.tenant, q.name, t.pending, t.is_large, t.is_too_large, \
+       t.groups > 0 AS has_groups, q.paused_at IS NOT NULL AS is_paused, now() AS at, \
        CASE WHEN q.profile IS NOT NULL THEN (SELECT t.last_write_at FROM queen.queues o \
          WHERE o.profile ->> 'deadLetterQueue' = q.name COLLATE \"default\" AND (o.tenant = q.tenant) IS TRUE LIMIT 1) END AS redriven_at, \
        t.oldest_pending_at + make_interval(secs => greatest(q.delayed_processing, q.window_buffer, 0)) AS deliverable_at \
@@ -99,6 +104,8 @@ pub struct Backlog {
     pub pending: i64,
     /// Whether reading the queue's cursors takes too long for a request to wait.
     pub is_large: bool,
+    /// Whether the queue has so many cursors that it is judged by its statistics alone.
+    pub is_too_large: bool,
     pub has_groups: bool,
     pub is_paused: bool,
     /// When the oldest pending message could first be delivered.

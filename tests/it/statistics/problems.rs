@@ -102,3 +102,18 @@ async fn a_large_backlog_is_checked_rarely_and_never_for_a_request() {
     }
     store.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_in_ten_million_partitions_is_reported_from_the_statistics() {
+    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
+    broker.push_ids("q", "p", ["m"]).await;
+    broker.pop(&one("q")).await;
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    // A recount can overwrite these figures.
+    eventually(PATIENCE, async || {
+        let enlarge = "UPDATE queen.stats SET partitions = 10000000, oldest_pending_at = now() - interval '1 hour'";
+        broker.db.execute(enlarge).await;
+        found(&broker, "group_lagging").await.iter().any(|text| text.contains("too large to check each group"))
+    })
+    .await;
+}
