@@ -192,7 +192,8 @@ impl Problems {
             sources.push(Source::Backlog(queue.id));
             problems.extend(queues::of_backlog(queue).map(|problem| (Source::Backlog(queue.id), problem)));
             // Messages are meant to wait in a dead-letter queue.
-            with_groups.extend((queue.has_groups && !queue.is_too_large && queue.redriven_at.is_none()).then_some(queue.id));
+            with_groups
+                .extend((queue.has_groups && !queue.is_too_large && queue.redriven_at.is_none()).then_some(queue.id));
         }
         for group in self.store.group_totals_of_queues(&with_groups).await? {
             let found = group.problems(self.maintenance.is_on(Mode::Pop));

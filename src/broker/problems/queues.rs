@@ -40,10 +40,12 @@ fn old_backlog(queue: &Backlog) -> Option<Problem> {
                 "A message has been pending for over five minutes. The queue is too large to check each group.",
                 "Check that the consumers of all its groups are running and keep up.",
             )
-        } else { Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(
-            "No consumer group is registered on this queue.",
-            "Start a consumer, or check that the producers use the right queue name.",
-        ) };
+        } else {
+            Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(
+                "No consumer group is registered on this queue.",
+                "Start a consumer, or check that the producers use the right queue name.",
+            )
+        };
         Problem { since: queue.deliverable_at, ..problem.pending(queue.pending) }
     })
 }

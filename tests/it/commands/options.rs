@@ -97,3 +97,11 @@ async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
     ];
     script(&broker, &steps).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_label_that_is_literally_none_survives_being_set_again() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({"task": "none"})).await;
+    says(&broker, 0, &["queue", "q", "--set", "task=none"]).await;
+    assert_eq!(answers(&broker, &["queue", "q"]).await["options"]["task"], "none");
+}
