@@ -86,6 +86,16 @@ async def is_interrupted(job):
         return True
 
 
+async def fail_in_subtask():
+    async def fail():
+        raise ValueError("subtask")
+
+    if blocking:
+        await fail()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
 async def handle(job):
     gate, fail, act, sql = map(job.data.get, ("gate", "fail", "act", "sql"))
     first = job.id not in seen
@@ -98,6 +108,8 @@ async def handle(job):
         os.kill(os.getpid(), signal.SIGKILL)
     if act == "later" and first:
         raise RetryLater(0.1)
+    if act == "subtask":
+        await fail_in_subtask()
     if act == "dead":
         raise DeadLetter("hopeless")
     if act == "forward":

@@ -1,4 +1,5 @@
 // Does what a scenario asks with the TypeScript client, and prints events as lines of JSON. driver.py is its counterpart.
+import { rejects } from "node:assert/strict";
 import { existsSync, readFileSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { DeadLetter, Regent, RetryLater, type Connection, type Job } from "regent-client";
@@ -6,7 +7,7 @@ import { DeadLetter, Regent, RetryLater, type Connection, type Job } from "regen
 interface Task {
   gate?: string;
   fail?: string;
-  act?: "crash" | "later" | "dead" | "forward";
+  act?: "crash" | "later" | "dead" | "forward" | "subtask";
   sql?: string;
 }
 
@@ -19,6 +20,7 @@ const seen = new Set<string>();
 async function transaction(driver: string, body: (connection: Connection) => Promise<void>) {
   if (driver === "postgres") {
     const sql = (await import("postgres")).default(order.database);
+    await rejects(queue.push({}, { connection: sql }), /is a pool/);
     return sql.begin(body).finally(() => sql.end());
   }
   const client = new (await import("pg")).default.Client(order.database);
@@ -44,6 +46,7 @@ async function handle(job: Job<Task>) {
   }
   if (act === "crash") process.kill(process.pid, "SIGKILL");
   if (act === "later" && first) throw new RetryLater(100);
+  if (act === "subtask") await Promise.all([Promise.reject(new Error("subtask"))]);
   if (act === "dead") throw new DeadLetter("hopeless");
   if (act === "forward") await job.ackAndPush(next.message({}, { id: "forwarded" }));
   if (sql) {

@@ -113,6 +113,25 @@ def slow_broker(case):
     expect("jobs shared pops", len(gateway.seen("pop")) < 45, True)
 
 
+def empty_pops(case):
+    """A worker pauses when pops return empty without waiting"""
+    gateway = Gateway(case.site.first.port)
+    gateway.faults["pop"] += [respond(200, {"messages": []})] * 3
+    case.push({"a": {}})
+    case.worker(urls=[gateway.url])
+    case.settle()
+    pops = gateway.seen("pop")
+    expect("the worker paused", pops[3].began - pops[0].began >= 1, True)
+
+
+def failed_subtask(case):
+    """An error in a handler's subtask fails the job, and later jobs still fail and complete as usual"""
+    case.declare(retryLimit=1)
+    case.push({"a": {"act": "subtask"}, "ab": {"fail": "always"}, "ac": {}})
+    case.worker(concurrency=1)
+    case.settle({"a": 2, "ab": 2}, dead=["a", "ab"])
+
+
 def repeated_ids(case):
     """The ack of a job completes no other job with the same id"""
     case.declare(dedupWindowSeconds=0)
@@ -228,6 +247,8 @@ ON_BOTH_KINDS = (slow_jobs, killed, crashing_job, sigterm, two_brokers, failures
 SCENARIOS = [
     *itertools.product(ON_BOTH_KINDS, (True, False)),
     *((scenario, True) for scenario in (slow_broker, lost_lease, repeated_ids, pushes, push_faults, declarations, refusals)),
+    (empty_pops, True),
+    (failed_subtask, False),
 ]
 # These disturb the brokers, so nothing else runs beside them.
 DISRUPTIVE = [(restarts, True), (restarts, False)]

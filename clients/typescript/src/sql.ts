@@ -23,7 +23,8 @@ export async function ackInTransaction(connection: Connection, { leaseId, transa
 
 function execute(connection: Connection, text: string, values: string[]): PromiseLike<unknown> {
   // A pool would run the statement on any connection, where it would commit even if the caller rolls back.
-  if ("idleCount" in connection) throw new TypeError("connection is a pool; pass the client that runs your transaction");
+  const isPool = "idleCount" in connection || ("begin" in connection && !("savepoint" in connection));
+  if (isPool) throw new TypeError("connection is a pool; pass the client that runs your transaction");
   if ("unsafe" in connection) return connection.unsafe(text, values);
   if (typeof connection.query === "function") return connection.query(text, values);
   throw new TypeError("connection must be a client of pg or a transaction of postgres");

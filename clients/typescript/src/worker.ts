@@ -25,6 +25,8 @@ export interface WorkOptions {
 }
 
 const POLL_MS = 20_000;
+/** The pause after an empty pop that did not wait, as in pop maintenance mode. */
+const POLL_PAUSE_MS = 500;
 const TICK_MS = 250;
 /** Jobs that have waited this long for a slot are handed back to other workers. */
 const WAIT_MAX_MS = 1000;
@@ -127,6 +129,7 @@ export class Worker<T> {
       const popped = await this.http.send<{ leaseId: string; messages: Delivery[] } | undefined>("GET", url, undefined, limits);
       if (popped?.messages.length !== batch) this.#pace.decay();
       if (popped?.messages.length) this.#accept(new Lease(popped.leaseId, this.#leaseMs), popped.messages);
+      else if (performance.now() - this.#polledAt < POLL_MS / 2) await this.#until(() => this.#stopping, performance.now() + POLL_PAUSE_MS);
     }
   }
 

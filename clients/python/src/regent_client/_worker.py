@@ -17,6 +17,8 @@ from ._message import Json, encode
 from ._pace import BATCH_MAX, Pace
 
 POLL_SECONDS = 20
+# The pause after an empty pop that did not wait, as in pop maintenance mode.
+POLL_PAUSE_SECONDS = 0.5
 TICK_SECONDS = 0.25
 # Jobs that have waited this long for a slot are handed back to other workers.
 WAIT_MAX_SECONDS = 1
@@ -153,6 +155,8 @@ class Worker:
                 self._accept(Lease(popped["leaseId"], self.lease_seconds), popped["messages"])
                 # Quick jobs finish now, and make the next pop larger.
                 await asyncio.sleep(0)
+            elif monotonic() - self._polled_at < POLL_SECONDS / 2:
+                await self._until(self._stopping, monotonic() + POLL_PAUSE_SECONDS)
 
     def _accept(self, lease: Lease, deliveries: list[Json]) -> None:
         lanes, ambiguous = lease.split(deliveries), has_repeated_ids(deliveries)
@@ -197,7 +201,8 @@ class Worker:
             try:
                 await self.handler(job)
             except (Exception, asyncio.CancelledError) as error:
-                nack = HAND_BACK if slot.task.cancelling() else nack_for(error)
+                cancelled = isinstance(error, asyncio.CancelledError) and slot.task.cancelling()
+                nack = HAND_BACK if cancelled or job._interrupted else nack_for(error)
                 if "error" in nack:
                     log.warning("job %s of queue %s failed", job.id, self.queue, exc_info=error)
             if slot not in self._slots:
@@ -206,6 +211,8 @@ class Worker:
             if job._interrupted:
                 # The handler may have returned early, so its job is not complete.
                 nack = HAND_BACK
+            # Before Python 3.13, a handler's failed TaskGroup also leaves the task marked as cancelling.
+            while slot.task.cancelling():
                 slot.task.uncancel()
             slot.job = None
             self._pace.record(monotonic() - now)
