@@ -46,7 +46,7 @@ async fn a_backlog_is_divided_among_the_waiting_workers_of_all_brokers() {
     a.configure("q", json!({ "ordered": false })).await;
     // With `autoAck`, autopilot starts with full batches.
     let pop = Pop::queue("q").group("g").all().set("autopilot", true).auto_ack();
-    let workers: Vec<_> = (0..20).map(|nth| park(if nth < 9 { &*a } else { &*b }, pop.clone())).collect();
+    let workers: Vec<_> = (0..20).map(|nth| park(if nth < 9 { &a } else { &b }, pop.clone())).collect();
     wait_for_report_of(&a.db, 9).await;
     wait_for_report_of(&a.db, 11).await;
     settle(&a).await;
