@@ -1,0 +1,2 @@
+ALTER TABLE queen.deliveries ADD COLUMN last_error bytea;
+ALTER TABLE queen.deliveries SET (toast.vacuum_truncate = off);
