@@ -157,14 +157,6 @@ macro_rules! unfinished {
     };
 }
 
-/// SQL for the number of messages up to `handed_out` of the position `c` that can be delivered again now.
-macro_rules! due_again {
-    () => {
-        "(SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = c.partition_id \
-            AND group_id = c.group_id AND due_at BETWEEN c.next_due AND statement_timestamp())"
-    };
-}
-
 pub(in crate::store) use {
-    due_again, position_of, position_part, positions, positions_in_queue, positions_of_queues, start_of, unfinished,
+    position_of, position_part, positions, positions_in_queue, positions_of_queues, start_of, unfinished,
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
-use crate::store::catalog::positions::{due_again, position_of};
+use crate::store::catalog::positions::position_of;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, newest};
 
@@ -189,7 +189,8 @@ impl Store {
     /// If the queue option `delayedProcessing` still hides messages, this also returns the time until the first one
     /// becomes visible. For a queue with that option, the count covers only about `batch` segments per partition.
     ///
-    /// A suspect (see `sql/claim.sql`) counts as a full batch, because a pop cannot grow beyond it.
+    /// A suspect (see `sql/claim.sql`) counts as a full batch, because a pop cannot grow beyond it. Redeliveries of an
+    /// unordered queue are counted from the marks of the last pop (`unordered/functions/due.sql`), which skip locked rows.
     pub async fn count_deliverable(
         &self,
         group: GroupId,
@@ -209,14 +210,17 @@ impl Store {
             " c ON true \
              CROSS JOIN LATERAL (SELECT greatest(c.committed, c.handed_out, p.log_start - 1) AS done) d \
              LEFT JOIN LATERAL ( \
-               SELECT q.ordered AND greatest(q.max_deliveries - 2, 1) <= ( \
+               SELECT k.due_from, q.ordered AND greatest(q.max_deliveries - 2, 1) <= ( \
                    SELECT count(*) FROM unnest(k.expired_ends || k.batch_end) AS lease_end WHERE lease_end > d.done) \
-                 OR EXISTS (SELECT FROM queen.deliveries WHERE k.next_due IS NOT NULL AND partition_id = u.id \
-                   AND group_id = u.group_id AND due_at BETWEEN k.next_due AND statement_timestamp() \
+                 OR EXISTS (SELECT FROM queen.deliveries WHERE k.due_from IS NOT NULL AND partition_id = u.id \
+                   AND group_id = u.group_id AND due_at BETWEEN k.due_from AND statement_timestamp() \
                    AND queen.goes_alone(receives, failures, queen.expiries_of(expiries, lease_id), q.retry_limit, \
                      q.max_deliveries)) AS is_suspect \
                FROM (SELECT ordered, retry_limit, max_deliveries FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
-                 LATERAL (SELECT expired_ends, batch_end, next_due FROM queen.log_consumers \
+                 LATERAL (SELECT expired_ends, batch_end, \
+                     CASE WHEN next_due = least(due_marks[1], due_marks[2], due_marks[3], due_marks[4]) \
+                       THEN least(due_marks[1], due_marks[2], due_marks[3]) ELSE next_due END AS due_from \
+                   FROM queen.log_consumers \
                    WHERE (q.max_deliveries > 0 OR NOT q.ordered) AND partition_id = u.id AND",
             newest!("group_id", "u.group_id"),
             ") k OFFSET 0) x ON true \
@@ -235,9 +239,9 @@ impl Store {
                        WHERE partition_id = u.id AND base_offset <= d.done + 1), 0) \
                      ORDER BY base_offset LIMIT $3 + 1) s \
                WHERE $4 > 0 \
-               UNION ALL SELECT ",
-            due_again!(),
-            ", NULL WHERE c.handed_out IS NOT NULL) m \
+               UNION ALL SELECT count(*), NULL FROM (SELECT FROM queen.deliveries \
+                 WHERE c.handed_out IS NOT NULL AND partition_id = c.partition_id AND group_id = c.group_id \
+                   AND due_at BETWEEN coalesce(x.due_from, c.next_due) AND statement_timestamp() LIMIT $3) due) m \
              WHERE c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()",
         ))
         .bind(ids)

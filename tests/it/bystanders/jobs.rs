@@ -18,10 +18,12 @@ impl Bench {
     }
 
     async fn cost_of_pop(&self, queue: &str) -> Total {
+        // Only a long poll for several messages counts them first.
+        let pop = if queue == "counted" { take(queue, 2).wait_ms(9000) } else { take(queue, 1) };
         let mut costs = Vec::new();
         for _ in 0..4 {
             Cost::reset(&self.db).await;
-            assert_eq!(self.broker.pop(&take(queue, 1)).await.messages[0].delivery_attempt, 1, "{queue}");
+            assert_eq!(self.broker.pop(&pop).await.messages[0].delivery_attempt, 1, "{queue}");
             costs.push(Cost::read(&self.db).await.total());
         }
         costs.into_iter().min_by_key(|total| total.buffers).unwrap()
@@ -43,10 +45,16 @@ async fn a_pop_costs_no_more_beside_other_jobs_of_its_group() {
 
     for (queue, state) in [
         ("locked", "due_at = now()"),
+        ("counted", "due_at = now()"),
         ("behind", "due_at = now(), receives = 3"),
         ("last", "expiries = 1, is_final = log_offset = 0, due_at = CASE log_offset WHEN 0 THEN due_at ELSE now() END"),
     ] {
-        bench.create_jobs(queue, json!({ "maxDeliveries": if queue == "last" { 2 } else { 0 } })).await;
+        let options = match queue {
+            "last" => json!({ "maxDeliveries": 2 }),
+            "counted" => json!({ "minPopWaitTime": 100 }),
+            _ => json!({}),
+        };
+        bench.create_jobs(queue, options).await;
         bench.broker.pop(&take(queue, 50)).await;
         let alone = bench.cost_of_pop(queue).await;
         let of_group = "group_id = (SELECT max(id) FROM queen.consumer_groups)";
@@ -60,7 +68,7 @@ async fn a_pop_costs_no_more_beside_other_jobs_of_its_group() {
         let mut open = bench.db.pool.begin().await.unwrap();
         sqlx::query("SELECT pg_current_xact_id()").execute(&mut *open).await.unwrap();
         let ack = sqlx::query("DELETE FROM queen.deliveries WHERE $1 AND due_at <= now()");
-        ack.bind(queue == "locked").execute(&mut *open).await.unwrap();
+        ack.bind(matches!(queue, "locked" | "counted")).execute(&mut *open).await.unwrap();
         let finished = format!(
             "INSERT INTO queen.deliveries (partition_id, group_id, log_offset) \
              SELECT partition_id, group_id, n FROM queen.log_consumers, generate_series(1000, 30000) n WHERE {of_group}; \
