@@ -4,7 +4,7 @@
 //! therefore ends the leases immediately. The delivery counts as an attempt only if part of the response was sent,
 //! because the message may then be what killed the consumer.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
@@ -33,6 +33,35 @@ pub struct Undelivered {
     leases: Vec<Lease>,
     returns: Option<LeaseReturns>,
     ending: Ending,
+    spent: Vec<Spent>,
+}
+
+/// A guard for the tokens of `maxMessagesPerSecond` that a pop has spent on one queue. Dropping it refunds `messages`.
+#[derive(Debug)]
+pub struct Spent {
+    pub group: GroupId,
+    /// One of the leased partitions.
+    pub partition: PartitionId,
+    pub messages: i64,
+    returns: Option<LeaseReturns>,
+}
+
+impl Drop for Spent {
+    fn drop(&mut self) {
+        if self.messages > 0
+            && let Some(returns) = &self.returns
+            && let Err(error) = returns.submit(Unused { leases: Vec::new(), tokens: Some((self.group, self.messages)) })
+        {
+            tracing::debug!(%error, "could not return the tokens of a disconnected client");
+        }
+    }
+}
+
+/// What a dropped guard returns.
+#[derive(Debug, Default)]
+pub struct Unused {
+    leases: Vec<(Lease, Ending)>,
+    tokens: Option<(GroupId, i64)>,
 }
 
 /// How a lease is ended.
@@ -55,7 +84,21 @@ impl Undelivered {
     /// Guards leases that were just granted.
     pub fn new(leases: Vec<Lease>, returns: &LeaseReturns) -> Undelivered {
         let returns = (!leases.is_empty()).then(|| returns.clone());
-        Undelivered { leases, returns, ending: Ending::Return }
+        Undelivered { leases, returns, ending: Ending::Return, spent: Vec::new() }
+    }
+
+    /// Creates a guard for the tokens that were spent on these leases.
+    pub fn guard_tokens(&self, group: GroupId, partition: PartitionId, messages: i64) -> Spent {
+        Spent { group, partition, messages, returns: self.returns.clone() }
+    }
+
+    /// Refunds the tokens if the leases are released without counting a delivery.
+    pub fn attach_tokens(&mut self, spent: Vec<Spent>) {
+        self.spent = spent;
+    }
+
+    fn consume_tokens(&mut self) {
+        self.spent.iter_mut().for_each(|spent| spent.messages = 0);
     }
 
     /// Moves the leases of `other` into this guard. Both guards must belong to the same pop.
@@ -69,11 +112,13 @@ impl Undelivered {
     /// Disarms the guard, because the client has received the messages or may have.
     pub fn sent(mut self) {
         self.leases.clear();
+        self.consume_tokens();
     }
 
     /// Lets the leases expire now, because the client has received only part of the response.
     pub fn interrupted(mut self) {
         self.ending = Ending::Expire;
+        self.consume_tokens();
         drop(self);
     }
 }
@@ -83,8 +128,11 @@ impl Drop for Undelivered {
         if self.leases.is_empty() {
             return;
         }
+        // The refund goes first, because the release wakes pops that need the tokens.
+        self.spent.clear();
+        let leases = self.leases.iter().map(|lease| (*lease, self.ending)).collect();
         if let Some(returns) = &self.returns
-            && let Err(error) = returns.submit(self.leases.iter().map(|lease| (*lease, self.ending)).collect())
+            && let Err(error) = returns.submit(Unused { leases, tokens: None })
         {
             tracing::debug!(%error, "could not release the leases of a disconnected client; they will expire");
         }
@@ -163,6 +211,22 @@ impl Returning {
         Ok(locked)
     }
 
+    /// Takes the tokens out of `jobs` and refunds them. A failure is not retried, because the bucket refills in a second.
+    async fn refund(&self, jobs: &mut [Unused]) {
+        let mut totals: HashMap<GroupId, i64> = HashMap::new();
+        for job in jobs {
+            if let Some((group, messages)) = job.tokens.take() {
+                *totals.entry(group).or_default() += messages;
+            }
+        }
+        for (group, messages) in totals {
+            if let Err(error) = self.store.refund_tokens(group, messages).await {
+                tracing::debug!(%error, "could not return the tokens of a disconnected client");
+                return;
+            }
+        }
+    }
+
     /// Calls [`Returning::release`] once for each kind of ending that occurs.
     async fn release_each(&self, leases: &[(Lease, Ending)]) -> StoreResult<Vec<(Lease, Ending)>> {
         let mut locked = Vec::new();
@@ -185,7 +249,7 @@ pub struct Postponed {
 }
 
 impl Batch for Returning {
-    type Job = Vec<(Lease, Ending)>;
+    type Job = Unused;
     type State = Postponed;
     const SPAN: &'static str = "flush of returned leases";
     const OVERLOADED: &'static str = "too many leases are waiting to be released";
@@ -196,13 +260,15 @@ impl Batch for Returning {
         Postponed::default()
     }
 
-    fn weight(leases: &Self::Job) -> usize {
-        leases.len()
+    fn weight(job: &Self::Job) -> usize {
+        job.leases.len() + usize::from(job.tokens.is_some())
     }
 
-    async fn run(&self, postponed: &mut Postponed, jobs: Vec<Self::Job>) -> Vec<Self::Job> {
+    async fn run(&self, postponed: &mut Postponed, mut jobs: Vec<Self::Job>) -> Vec<Self::Job> {
+        self.refund(&mut jobs).await;
         let retried = postponed.leases.len().min(LEASES_MAX);
-        let leases: Vec<_> = postponed.leases.range(..retried).chain(jobs.iter().flatten()).copied().collect();
+        let leases: Vec<_> =
+            postponed.leases.range(..retried).chain(jobs.iter().flat_map(|job| &job.leases)).copied().collect();
         let locked = match self.release_each(&leases).await {
             Ok(locked) => locked,
             // Keep retrying. A database outage cancels many pops, and their unreleased leases would block the
@@ -224,6 +290,6 @@ impl Batch for Returning {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         // While locked leases remain, queue an empty job so that the batcher calls this function again.
-        if postponed.leases.is_empty() { Vec::new() } else { vec![Vec::new()] }
+        if postponed.leases.is_empty() { Vec::new() } else { vec![Unused::default()] }
     }
 }

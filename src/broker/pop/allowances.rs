@@ -174,7 +174,18 @@ impl Allowances {
         let leases: Vec<_> = spendings.iter().flat_map(|spending| &spending.leases).copied().collect();
         let messages = spendings.iter().map(|spending| spending.messages).sum();
         let left = self.store.spend_allowance(group, &queue.options, &leases, messages, 0).await.map_err(Arc::new);
-        spendings.into_iter().for_each(|spending| drop(spending.reply.send(left.clone())));
+        let has_spent_tokens = left.as_ref().is_ok_and(|left| left.tokens_left.is_some() && !left.is_exceeded());
+        let mut unused = 0;
+        for Spending { messages, reply, .. } in spendings {
+            if reply.send(left.clone()).is_err() && has_spent_tokens {
+                unused += messages;
+            }
+        }
+        if unused > 0
+            && let Err(error) = self.store.refund_tokens(group, unused).await
+        {
+            tracing::debug!(%error, "could not return the tokens of a disconnected client");
+        }
     }
 }
 

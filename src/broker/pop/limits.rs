@@ -4,7 +4,6 @@
 use super::Leaser;
 use super::allowances::RATE_WAIT_MIN;
 use super::claim::{Budget, Claimer, Claims, PAUSED_POLL_INTERVAL};
-use super::refunds::Spent;
 use super::source::Source;
 use crate::broker::error::BrokerResult;
 
@@ -51,7 +50,7 @@ impl Leaser {
             return wait(RATE_WAIT_MIN);
         }
         if queue.options.max_messages_per_second > 0 {
-            claims.spent.push(Spent { group: group.id, partition, messages });
+            claims.spent.push(claims.leases.guard_tokens(group.id, partition, messages));
         }
         // The gate woke only this pop, and the allowance may have room for another.
         group.pass_on();

@@ -26,8 +26,8 @@ impl Deliverer {
     ) -> BrokerResult<Served> {
         if !claims.spent.is_empty() {
             let spent = std::mem::take(&mut claims.spent);
-            let served = Box::pin(self.serve(request, claims, shared_lease_id)).await;
-            Box::pin(self.refund(spent, served.as_ref().ok())).await;
+            let mut served = Box::pin(self.serve(request, claims, shared_lease_id)).await;
+            Box::pin(self.refund(spent, served.as_mut().ok())).await;
             return served;
         }
         if claims.spans.is_empty() {

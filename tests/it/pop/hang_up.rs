@@ -171,3 +171,24 @@ async fn half_requests_leave_a_working_broker() {
     assert!(matches!(popped.ids()[..], ["whole"] | ["half", "whole"] | ["whole", "half"]), "{:?}", popped.ids());
     assert!(broker.is_healthy().await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disconnect_before_the_response_spends_none_of_the_rate() {
+    for ordered in [true, false] {
+        let db = Database::migrated().await;
+        let proxy = Proxy::to(&db).await;
+        let broker = Broker::tuned(&proxy.url, |config| config.pop.segment_cache_mib_max = 0).await;
+        broker.configure("q", serde_json::json!({ "ordered": ordered, "maxMessagesPerSecond": 10 })).await;
+        broker.push_ids("q", "p", numbered("m", 0..4)).await;
+        // This holds up the statement that reads the leased messages.
+        proxy.arm(Cut::Hold, b"<= u.bytes_max");
+        let pop = Pop::queue("q").group("g").all().batch(4).wait_ms(20_000);
+        let client = open(broker.address, format!("GET {} HTTP/1.1\r\nHost: r\r\n\r\n", pop.target()).as_bytes()).await;
+        eventually(PATIENCE, async || !proxy.is_armed()).await;
+        let tokens = || sqlx::query_scalar::<_, i32>("SELECT tokens::int FROM queen.group_allowances");
+        assert_eq!(tokens().fetch_one(&db.pool).await.unwrap(), 6);
+        disconnect(client).await;
+        proxy.flow();
+        eventually(PATIENCE, async || tokens().fetch_one(&db.pool).await.unwrap() == 10).await;
+    }
+}
