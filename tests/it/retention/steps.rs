@@ -57,11 +57,12 @@ async fn a_step_stops_at_its_limit_and_counts_a_partition_that_is_listed_twice_o
     let db = expired(&["q"], 10, 3).await;
     db.add_age_lists("SELECT kind, queue_id, oldest_at, partition_ids FROM queen.log_age_lists").await;
     let store = db.store().await;
-    for what in [Aged::Segments, Aged::Hashes] {
+    // Hashes count under the first rule, because messages in progress hold them back.
+    for (what, rule) in [(Aged::Segments, [0, 1, 0]), (Aged::Hashes, [1, 0, 0])] {
         let first = step(&db, &store, what, 7).await;
-        assert_eq!((first.rows, first.checked, first.relisted), ([0, 7, 0], 3, 1));
+        assert_eq!((first.rows, first.checked, first.relisted), (rule.map(|share| share * 7), 3, 1));
         let rest = step(&db, &store, what, 1_000).await;
-        assert_eq!((rest.rows, rest.relisted, rest.unfinished.len()), ([0, 23, 0], 0, 0));
+        assert_eq!((rest.rows, rest.relisted, rest.unfinished.len()), (rule.map(|share| share * 23), 0, 0));
     }
     let rows = db.row_counts().await;
     assert_eq!([rows["log_segments"], rows["log_txns"], rows["log_age_lists"]], [0; 3]);

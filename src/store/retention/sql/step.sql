@@ -39,7 +39,8 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
       now() - make_interval(secs => q.completed) AS completed_before,
       now() - make_interval(secs => q.aged) AS aged_before,
       now() - make_interval(secs => q.waited) AS waited_before,
-      CASE WHEN {kind} = 1 THEN greatest(coalesce(queen.first_in_progress(p.id) - 1, p.last_offset), p.log_start - 1)
+      CASE WHEN {kind} = 1 AND p.log_start > p.last_offset THEN p.last_offset
+      WHEN {kind} = 1 THEN greatest(coalesce(queen.first_in_progress(p.id) - 1, p.last_offset), p.log_start - 1)
       -- Ignores the group of the console's test page. Otherwise a test could delete messages that no real group has read.
       WHEN q.completed IS NOT NULL THEN (
         SELECT min(c.committed) FILTER (WHERE c.group_id IS DISTINCT FROM (
