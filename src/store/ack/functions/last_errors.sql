@@ -52,7 +52,7 @@ RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     error bytea;
 BEGIN
-    reason := regexp_replace(left(nullif(reason, ''), 1000), E'[\\x01-\\x08\\x0b-\\x1f]', ' ', 'g');
+    reason := regexp_replace(left(nullif(reason, ''), 1000), format('[%s-%s%s-%s]', chr(1), chr(8), chr(11), chr(31)), ' ', 'g');
     WHILE octet_length(reason) > 1000 LOOP
         reason := left(reason, -((octet_length(reason) - 997) / 4));
     END LOOP;
