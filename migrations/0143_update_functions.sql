@@ -54,7 +54,7 @@ RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     error bytea;
 BEGIN
-    reason := regexp_replace(left(nullif(reason, ''), 1000), E'[\\x01-\\x08\\x0b-\\x1f]', ' ', 'g');
+    reason := regexp_replace(left(nullif(reason, ''), 1000), format('[%s-%s%s-%s]', chr(1), chr(8), chr(11), chr(31)), ' ', 'g');
     WHILE octet_length(reason) > 1000 LOOP
         reason := left(reason, -((octet_length(reason) - 997) / 4));
     END LOOP;
@@ -1002,14 +1002,26 @@ GRANT EXECUTE ON FUNCTION queen.is_last_retry TO PUBLIC;
 
 -- src/store/retention/functions/hashes.sql
 CREATE OR REPLACE FUNCTION queen.first_in_progress(partition bigint) RETURNS bigint LANGUAGE plpgsql STABLE STRICT AS $$
+DECLARE
+    c record;
+    below bigint := 2147483648;
+    lowest bigint;
 BEGIN
-    RETURN (
-        SELECT min(coalesce(queen.finished_to(partition, c.group_id, c.committed, c.handed_out), c.committed)) + 1
-        FROM queen.log_consumers c
-        WHERE c.partition_id = partition AND CASE
-            WHEN c.handed_out IS NULL THEN greatest(c.lease_expires_at, c.not_before) > now() - interval '1 day'
-            ELSE (SELECT true FROM queen.deliveries d WHERE d.group_id = c.group_id AND d.partition_id = partition
-                  AND d.due_at > now() - interval '1 day' ORDER BY d.due_at DESC LIMIT 1) END);
+    -- One backward lookup per cursor skips its old versions.
+    LOOP
+        SELECT group_id, committed, handed_out, greatest(lease_expires_at, not_before) AS due_at INTO c FROM queen.log_consumers
+        WHERE partition_id = partition AND group_id < below ORDER BY group_id DESC LIMIT 1;
+        EXIT WHEN NOT FOUND;
+        below := c.group_id;
+        IF c.handed_out IS NOT NULL THEN
+            c.due_at := (SELECT d.due_at FROM queen.deliveries d WHERE d.group_id = c.group_id AND d.partition_id = partition
+                         AND d.due_at > now() - interval '1 day' ORDER BY d.due_at DESC LIMIT 1);
+        END IF;
+        IF c.due_at > now() - interval '1 day' THEN
+            lowest := least(lowest, coalesce(queen.finished_to(partition, c.group_id, c.committed, c.handed_out), c.committed) + 1);
+        END IF;
+    END LOOP;
+    RETURN lowest;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.first_in_progress TO PUBLIC;
 

@@ -47,7 +47,8 @@ const AFTER_HELP: &str = "\
 Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
 
 /// The clap template for `regent --help`. It merges all options into one list, so that the help fits on a screen.
-const OVERVIEW: &str = "Usage: {usage} (details: COMMAND --help; all broker settings: --help-all)\nCommands:\n{subcommands}\n{options}";
+const OVERVIEW: &str =
+    "Usage: {usage} (details: COMMAND --help; all broker settings: --help-all)\nCommands:\n{subcommands}\n{options}";
 
 const CONSUME_HELP: &str = "\
 Without --exec, each message is printed and then acknowledged.

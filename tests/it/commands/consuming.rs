@@ -162,6 +162,7 @@ async fn throttled_requests_are_repeated_and_a_lost_lease_terminates_the_program
     let said = says(&broker, 0, &["consume", "q", "--exec", "exec sleep 600", "--lease", "3s", "--count", "1"]).await;
     assert!(said.contains("will keep trying") && said.contains("its lease has ended"), "{said}");
     assert!(says(&broker, 0, &["consume", "q", "--lease", "1h", "--count", "1"]).await.contains("1 completed"));
-    assert_eq!(says(&broker, 0, &["push", "q", "1"]).await, "1 stored\n");
+    let pushed = says(&broker, 0, &["push", "q", "1"]).await;
+    assert!(pushed.starts_with("1 stored\n") && pushed.contains("429 Too Many Requests"), "{pushed}");
     assert_eq!(taken.load(Ordering::SeqCst), steps.len());
 }

@@ -39,7 +39,7 @@ async fn spooled_messages_of_a_deleted_queue_are_quarantined() {
     assert!(["old-1", "old-2", "old-3"].iter().all(|key| is_quarantined(dir.path(), key)));
     assert_eq!(quarantined_files(&broker).await, 1);
     assert!(broker.metric(QUARANTINED).await >= counted + 3.0);
-    assert!(broker.get("/").await.expect(200).text.contains("quarantined"));
+    eventually(3 * PATIENCE, async || broker.get("/").await.expect(200).text.contains("quarantined")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

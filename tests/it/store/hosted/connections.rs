@@ -87,16 +87,20 @@ async fn a_rejected_login_is_an_outage() {
     .enumerate()
     {
         plan.administer(reject).await;
-        eventually(PATIENCE, async || {
+        let queue = format!("q{nth}");
+        let pop = Pop::queue(&queue).group("g").all();
+        // A login that was under way can still succeed, and must be ended too.
+        eventually(3 * PATIENCE, async || {
             plan.disconnect_brokers().await;
             !broker.is_healthy().await
+                && broker
+                    .push(json!([{ "queue": queue, "partition": uuid::Uuid::now_v7().to_string(), "payload": 1 }]))
+                    .await[0]
+                    .status
+                    == "buffered"
+                && broker.pop_reply(&pop).await.status == 503
         })
         .await;
-        let queue = format!("q{nth}");
-        let pushed = broker.push(json!([{ "queue": queue, "transactionId": "m", "payload": 1 }])).await;
-        assert_eq!(pushed[0].status, "buffered", "{reject}");
-        let pop = Pop::queue(&queue).group("g").all();
-        broker.pop_reply(&pop).await.expect(503);
         plan.administer(accept).await;
         eventually(3 * PATIENCE, async || broker.pop_reply(&pop).await.status == 200).await;
     }
