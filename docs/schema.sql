@@ -30,7 +30,7 @@
 -- 1. Queues and the log
 -- =========================================================================================================================================
 
--- One row per queue, with its tenant, labels and options.
+-- One row per queue, with its tenant, labels and options. removed_options lists those that configure has recently reset by omission.
 CREATE TABLE queen.queues (
     id                              integer GENERATED ALWAYS AS IDENTITY,
     tenant                          uuid NOT NULL DEFAULT queen.default_tenant(),
@@ -73,16 +73,21 @@ CREATE TABLE queen.queues (
     dead_letter_retention_seconds   integer NOT NULL DEFAULT 0,
     group_expiry_seconds            integer NOT NULL DEFAULT 0,
     profile                         jsonb,
+    removed_options                 text[],
+    options_removed_at              timestamptz,
     PRIMARY KEY (id),
     UNIQUE (tenant, name)
 );
 CREATE INDEX queues_by_namespace ON queen.queues (tenant, namespace, task) WHERE namespace IS NOT NULL;
+CREATE INDEX queues_by_redrive_target ON queen.queues ((profile ->> 'deadLetterQueue')) WHERE (profile ->> 'deadLetterQueue') IS NOT NULL;
 CREATE INDEX queues_by_task ON queen.queues (tenant, task) WHERE task IS NOT NULL;
 CREATE INDEX queues_expiring_groups ON queen.queues (group_expiry_seconds) WHERE group_expiry_seconds > 0;
 CREATE INDEX queues_expiring_letters ON queen.queues (dead_letter_retention_seconds) WHERE dead_letter_retention_seconds > 0;
 CREATE INDEX queues_history ON queen.queues (history_seconds) WHERE history_seconds IS NOT NULL;
 CREATE INDEX queues_labelled ON queen.queues (labelled_by);
+CREATE INDEX queues_paused ON queen.queues (paused_at) WHERE paused_at IS NOT NULL;
 CREATE INDEX queues_size_limited ON queen.queues (max_stored_bytes) WHERE max_stored_bytes > 0;
+CREATE INDEX queues_with_removed_options ON queen.queues (options_removed_at) WHERE removed_options IS NOT NULL;
 CREATE TRIGGER delete_stream_queries AFTER DELETE ON queen.queues FOR EACH ROW
     EXECUTE FUNCTION queen.delete_stream_queries();
 CREATE TRIGGER fence BEFORE DELETE ON queen.queues FOR EACH ROW
@@ -164,22 +169,24 @@ CREATE TABLE queen.log_txns (
         toast.autovacuum_vacuum_insert_scale_factor = 0.3, toast.autovacuum_vacuum_cost_limit = 2000);
 ALTER TABLE queen.log_txns ALTER COLUMN hashes SET STORAGE EXTERNAL;
 
--- The latest deletion of each queue name, so that spooled or staged messages cannot re-create a deleted queue.
+-- The latest deletion of each queue name, so that spooled or staged messages cannot re-create the queue, nor pops an SQS one.
 CREATE TABLE queen.deleted_queues (
-    tenant     uuid NOT NULL,
-    name       text COLLATE "C" NOT NULL,
-    deleted_at timestamptz NOT NULL,
-    snapshot   pg_snapshot NOT NULL,
+    tenant      uuid NOT NULL,
+    name        text COLLATE "C" NOT NULL,
+    deleted_at  timestamptz NOT NULL,
+    snapshot    pg_snapshot NOT NULL,
+    had_profile boolean NOT NULL DEFAULT false,
     PRIMARY KEY (tenant, name)
 );
 CREATE INDEX deleted_queues_age ON queen.deleted_queues (deleted_at);
 
 -- Deleted queues and consumer groups whose remaining rows the brokers are still deleting in batches.
 CREATE TABLE queen.removals (
-    id       bigint GENERATED ALWAYS AS IDENTITY,
-    queue_id integer NOT NULL,
-    group_id integer,
-    after    text COLLATE "C",
+    id         bigint GENERATED ALWAYS AS IDENTITY,
+    queue_id   integer NOT NULL,
+    group_id   integer,
+    after      text COLLATE "C",
+    queue_name text,
     PRIMARY KEY (id)
 );
 
@@ -219,7 +226,7 @@ CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW
     WHEN (old.fenced = new.fenced)
     EXECUTE FUNCTION queen.fence_group();
 
--- The cursors: a group's last completed offset in one partition, with its current lease and its retry state.
+-- The cursors: a group's last completed offset in one partition, with its current lease, retry state and last error.
 CREATE TABLE queen.log_consumers (
     partition_id      bigint NOT NULL,
     group_id          integer NOT NULL,
@@ -238,7 +245,13 @@ CREATE TABLE queen.log_consumers (
     expired_ends      bigint[],
     handed_out        bigint,
     handed_at         timestamptz,
-    next_due          timestamptz
+    next_due          timestamptz,
+    due_marks         timestamptz[],
+    due_locked        tid[],
+    due_limits        integer[],
+    released_end      bigint,
+    last_error        bytea,
+    nacked_ends       bigint[]
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
@@ -312,7 +325,7 @@ CREATE TABLE queen.suspect_leases (
 -- 3. Unordered queues and limits of groups
 -- =========================================================================================================================================
 
--- One row for each message of an unordered queue that a group has received and not finished, with its lease and counts.
+-- One row for each message of an unordered queue that a group has received and not finished, with its lease, counts and last error.
 CREATE TABLE queen.deliveries (
     partition_id bigint NOT NULL,
     log_offset   bigint NOT NULL,
@@ -324,9 +337,10 @@ CREATE TABLE queen.deliveries (
     expiries     smallint NOT NULL DEFAULT 0,
     is_final     boolean NOT NULL DEFAULT false,
     lease_id     uuid,
-    first_at     timestamptz
+    first_at     timestamptz,
+    last_error   bytea
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.2, autovacuum_vacuum_threshold = 20000,
-        autovacuum_vacuum_insert_threshold = -1, autovacuum_vacuum_cost_delay = 0);
+        autovacuum_vacuum_insert_threshold = -1, autovacuum_vacuum_cost_delay = 0, toast.vacuum_truncate = off);
 ALTER TABLE queen.deliveries REPLICA IDENTITY FULL;
 CREATE INDEX deliveries_by_due ON queen.deliveries (group_id, partition_id, due_at) WHERE due_at IS NOT NULL;
 CREATE INDEX deliveries_by_lease ON queen.deliveries (lease_id) WHERE lease_id IS NOT NULL;
@@ -368,11 +382,16 @@ CREATE UNLOGGED TABLE queen.older_seeks (
 
 -- The leases and the token bucket of each group whose queue has maxConcurrency or maxMessagesPerSecond.
 CREATE TABLE queen.group_allowances (
-    group_id      integer NOT NULL,
-    tokens        double precision NOT NULL,
-    refilled_at   timestamptz NOT NULL,
-    partition_ids bigint[] NOT NULL,
-    lease_ids     uuid[] NOT NULL
+    group_id             integer NOT NULL,
+    tokens               double precision NOT NULL,
+    refilled_at          timestamptz NOT NULL,
+    partition_ids        bigint[] NOT NULL,
+    lease_ids            uuid[] NOT NULL,
+    held                 bigint,
+    recent_held          bigint NOT NULL DEFAULT 0,
+    recent_partition_ids bigint[] NOT NULL DEFAULT '{}'::bigint[],
+    recent_lease_ids     uuid[] NOT NULL DEFAULT '{}'::uuid[],
+    recount_at           integer NOT NULL DEFAULT 0
 ) WITH (vacuum_truncate = off, fillfactor = 50);
 ALTER TABLE queen.group_allowances REPLICA IDENTITY FULL;
 CREATE INDEX group_allowances_by_group ON queen.group_allowances (group_id);
@@ -586,7 +605,7 @@ CREATE UNLOGGED TABLE queen.timer_counts (
 -- 7. Acks from SQL
 -- =========================================================================================================================================
 
--- Acks made from SQL. Their cursors have already moved; a broker reads these rows to wake consumers and count the acks.
+-- Acks made from SQL. Their cursors have already moved; a broker reads these rows to wake consumers, count the acks and encrypt their errors.
 CREATE TABLE queen.staged_acks (
     writer       xid8 NOT NULL DEFAULT pg_current_xact_id(),
     id           bigint GENERATED ALWAYS AS IDENTITY (CACHE 32),
@@ -597,13 +616,19 @@ CREATE TABLE queen.staged_acks (
     comes_again  boolean NOT NULL,
     not_before   timestamptz,
     completed    bigint NOT NULL,
+    keeps_lease  boolean NOT NULL DEFAULT false,
+    last_error   bytea,
     PRIMARY KEY (writer, id)
-) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0);
+) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
+        toast.vacuum_truncate = off);
 CREATE TRIGGER admit BEFORE INSERT ON queen.staged_acks FOR EACH STATEMENT
     EXECUTE FUNCTION queen.admit_application();
 CREATE TRIGGER note_due AFTER DELETE ON queen.staged_acks FOR EACH ROW
     WHEN (old.not_before IS NOT NULL AND queen.is_unordered_lease(old.worker_id::text))
     EXECUTE FUNCTION queen.note_staged_due();
+CREATE CONSTRAINT TRIGGER renew_lease AFTER INSERT ON queen.staged_acks DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+    WHEN (queen.is_paced_lease(new.worker_id))
+    EXECUTE FUNCTION queen.renew_acked_lease();
 
 -- Messages dead-lettered from SQL, each with its whole segment, until a broker unpacks it and writes the dead letter.
 CREATE TABLE queen.staged_letters (
@@ -902,9 +927,14 @@ CREATE TABLE queen.erasures (
     messages     bigint NOT NULL DEFAULT 0,
     dead_letters bigint NOT NULL DEFAULT 0,
     timers       bigint NOT NULL DEFAULT 0,
+    partition_id bigint,
+    log_end      bigint,
+    hashes       bytea[],
+    history_from timestamptz,
     PRIMARY KEY (id),
     CHECK (phase = ANY (ARRAY['sources', 'log', 'done', 'message', 'removed']))
 ) WITH (vacuum_truncate = off);
+CREATE INDEX erasures_by_history ON queen.erasures (history_from) WHERE history_from IS NOT NULL;
 CREATE INDEX erasures_by_name ON queen.erasures (tenant, queue, partition, erased_at);
 CREATE INDEX erasures_by_phase ON queen.erasures (phase, erased_at);
 
@@ -1004,16 +1034,19 @@ CREATE TABLE queen.spool_marks (
 -- 13. The database's clock
 -- =========================================================================================================================================
 
--- The latest reading of the database's clock, its last step back, and when stored times are next repaired.
+-- The latest reading of the database's clock, its recent steps, and an operator's request to repair stored times.
 CREATE TABLE queen.clock (
-    one       boolean NOT NULL DEFAULT true,
-    seen_at   timestamptz NOT NULL,
-    gap_from  timestamptz,
-    gap_until timestamptz,
-    back_from timestamptz,
-    back_to   timestamptz,
-    repair_at timestamptz,
-    repairs   bigint NOT NULL DEFAULT 0,
+    one           boolean NOT NULL DEFAULT true,
+    seen_at       timestamptz NOT NULL,
+    gap_from      timestamptz,
+    gap_until     timestamptz,
+    back_from     timestamptz,
+    back_to       timestamptz,
+    repair_at     timestamptz,
+    repairs       bigint NOT NULL DEFAULT 0,
+    ahead_seconds bigint NOT NULL DEFAULT 0,
+    stepped_at    timestamptz,
+    trusted_to    timestamptz,
     PRIMARY KEY (one),
     CHECK (one)
 );
@@ -1167,7 +1200,7 @@ CREATE SEQUENCE queen.last_fence;
 -- 16. Statistics, traces and message history
 -- =========================================================================================================================================
 
--- Totals per queue, which a background task recomputes. Queue listings read them instead of the log.
+-- Totals per queue, which listings read instead of the log. Shortly after summing_at, the broker summed_by recomputes them.
 CREATE TABLE queen.stats (
     queue_id          integer NOT NULL,
     partitions        bigint NOT NULL,
@@ -1189,12 +1222,46 @@ CREATE TABLE queen.stats (
     bytes_evicted     bigint NOT NULL DEFAULT 0,
     recent_messages   double precision NOT NULL DEFAULT 0,
     recent_seconds    double precision NOT NULL DEFAULT 0,
+    check_at          timestamptz,
+    summed_by         uuid,
+    summing_at        timestamptz,
     PRIMARY KEY (queue_id)
 ) WITH (fillfactor = 70, vacuum_truncate = off);
 CREATE INDEX stats_dead_letters ON queen.stats (queue_id) INCLUDE (dead_letters) WHERE dead_letters > 0;
 CREATE INDEX stats_large ON queen.stats (retained_bytes) WHERE retained_bytes >= 1048576;
 CREATE INDEX stats_most_pending ON queen.stats (pending DESC) WHERE pending > 0;
 CREATE INDEX stats_oldest_pending ON queen.stats (oldest_pending_at) WHERE pending > 0;
+
+-- The current problems, each with the check that found it. stats.check_at schedules the checks of backlogs.
+CREATE TABLE queen.problems (
+    id          uuid NOT NULL,
+    source      text COLLATE "C" NOT NULL,
+    kind        text COLLATE "C" NOT NULL,
+    is_critical boolean NOT NULL,
+    tenant      uuid,
+    queue       text COLLATE "C",
+    group_name  text COLLATE "C",
+    since       timestamptz NOT NULL,
+    title       text NOT NULL,
+    found       text NOT NULL,
+    remedy      text NOT NULL,
+    command     text NOT NULL,
+    amount      bigint NOT NULL,
+    unit        text NOT NULL,
+    PRIMARY KEY (id)
+) WITH (vacuum_truncate = off, fillfactor = 70);
+CREATE INDEX problems_by_queue ON queen.problems (tenant, queue);
+
+-- Recent counts of messages that expired before they were consumed, with the retention period at that time.
+CREATE TABLE queen.unread_expiries (
+    queue_id   integer NOT NULL,
+    messages   bigint NOT NULL,
+    seconds    bigint NOT NULL,
+    first_at   timestamptz NOT NULL DEFAULT now(),
+    last_at    timestamptz NOT NULL DEFAULT now(),
+    is_counted boolean NOT NULL DEFAULT false
+) WITH (vacuum_truncate = off);
+ALTER TABLE queen.unread_expiries REPLICA IDENTITY FULL;
 
 -- Operation counts per minute, queue and broker. Queue 0 adds up the queues that have no row of their own.
 CREATE TABLE queen.queue_minutes (
@@ -1307,6 +1374,16 @@ CREATE TABLE queen.traces (
 CREATE INDEX traces_address ON queen.traces (partition, transaction_id, created_at, id);
 CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.traces FOR EACH ROW
     EXECUTE FUNCTION queen.fence_row();
+
+-- The names of deleted partitions that have traces, so that an erasure still finds those.
+CREATE TABLE queen.former_partitions (
+    wire_id   uuid NOT NULL,
+    tenant    uuid NOT NULL,
+    queue     text COLLATE "C" NOT NULL,
+    partition text COLLATE "C" NOT NULL,
+    PRIMARY KEY (wire_id)
+);
+CREATE INDEX former_partitions_by_name ON queen.former_partitions (tenant, queue, partition);
 
 -- One row for each name of each trace, for listing traces by name.
 CREATE TABLE queen.trace_names (
