@@ -21,7 +21,8 @@ impl Bench {
         // Only a long poll for several messages counts them first.
         let pop = if queue == "counted" { take(queue, 2).wait_ms(9000) } else { take(queue, 1) };
         let mut costs = Vec::new();
-        for _ in 0..4 {
+        // Each connection of the pool reads the catalog when it first plans a function.
+        for _ in 0..16 {
             Cost::reset(&self.db).await;
             assert_eq!(self.broker.pop(&pop).await.messages[0].delivery_attempt, 1, "{queue}");
             costs.push(Cost::read(&self.db).await.total());
