@@ -203,14 +203,25 @@ DECLARE
     limits constant int[] := scan.limits;
     marks constant timestamptz[] := scan.marks;
     deliveries_max constant int := limits[1];
-    retries_max constant int := (SELECT retry_limit FROM queen.queues WHERE id = visit.queue_id);
+    retries_max int;
     -- Since when the first new message has been waiting.
-    new_since constant timestamptz := least(at, queen.waiting_since(partition, delivered + 1, visit.last_offset, delay));
+    new_since timestamptz;
     -- For each class, the latest due time that may be delivered.
-    bounds timestamptz[] := ARRAY[at, new_since];
+    bounds timestamptz[];
     received int[] := array_fill(0, ARRAY[cardinality(leases)]);
     delivery record;
 BEGIN
+    -- Beside an open queen.ack, every pop comes here, and usually finds nothing after the marks.
+    IF scan.is_cached THEN
+        PERFORM FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
+            AND due_at BETWEEN least(marks[1], marks[2], marks[3]) AND at ORDER BY due_at LIMIT 1;
+        IF NOT FOUND THEN
+            RETURN;
+        END IF;
+    END IF;
+    retries_max := (SELECT retry_limit FROM queen.queues WHERE id = visit.queue_id);
+    new_since := least(at, queen.waiting_since(partition, delivered + 1, visit.last_offset, delay));
+    bounds := ARRAY[at, new_since];
     IF deliveries_max > 0 AND queen.last_delivery_ends(reader, reaper, at) IS NULL THEN
         bounds[3] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
     END IF;
