@@ -45,17 +45,19 @@ async fn cached_partitions_do_not_wait_for_an_uncached_one_or_a_duplicate() {
     Broker::start(&db.url, Road::Fused).await.push_ids("q", "slow", ["first"]).await;
     broker.push_ids("q", "fast", ["first"]).await;
     let id = Uuid::now_v7().to_string();
+    // The statement depends on whether the broker has noticed the other one.
+    let waiting_writes = async || db.lock_waits("%log_partitions%").await + db.lock_waits("%append_shared%").await;
     for (status, next) in [("queued", 2), ("duplicate", 3)] {
         let mut holder = db.pool.begin().await.unwrap();
         let lock = "SELECT FROM queen.log_partitions WHERE name = 'slow' FOR UPDATE";
         sqlx::query(lock).execute(&mut *holder).await.unwrap();
         let (mixed, (later, ())) = tokio::join!(broker.push(json!([item("slow", &id), item("fast", status)])), async {
-            eventually(PATIENCE, async || db.lock_waits("%log_partitions%").await == 1).await;
+            eventually(PATIENCE, async || waiting_writes().await == 1).await;
             tokio::join!(broker.push(json!([item("slow", status)])), async {
                 for id in numbered(status, 0..5) {
                     broker.push_ids("q", "fast", [id]).await;
                 }
-                assert_eq!(db.lock_waits("%log_partitions%").await, 1);
+                assert_eq!(waiting_writes().await, 1);
                 holder.rollback().await.unwrap();
             })
         });
