@@ -5,5 +5,3 @@ ALTER TABLE queen.log_consumers ADD COLUMN due_marks timestamptz[], ADD COLUMN d
 ALTER TABLE queen.log_consumers ADD COLUMN released_end bigint;
 -- src/store/ack/last_errors.rs describes this column.
 ALTER TABLE queen.log_consumers ADD COLUMN last_error bytea;
--- src/store/pop/functions/attempts.sql describes this column.
-ALTER TABLE queen.log_consumers ADD COLUMN nacked_ends bigint[];

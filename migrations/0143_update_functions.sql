@@ -123,13 +123,11 @@ BEGIN
             attempts = CASE WHEN attempt_end > target THEN attempts END, attempt_start = CASE WHEN attempt_end > target THEN attempt_start END,
             attempt_end = CASE WHEN attempt_end > target THEN attempt_end END, last_error = NULL,
             released_end = greatest(released_end, batch_end),
-            nacked_ends = queen.add_nacked_end(nacked_ends, batch_end, committed),
             batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL
         WHERE ctid = c.ctid;
     -- An expired lease stays, because the next claim counts it against maxDeliveries.
     ELSIF c.worker_id IS NULL OR c.lease_expires_at > at THEN
         UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end),
-            nacked_ends = queen.add_nacked_end(nacked_ends, batch_end, committed),
             batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL
         WHERE ctid = c.ctid;
     END IF;
@@ -880,20 +878,6 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.refund_tokens TO PUBLIC;
 
--- src/store/pop/functions/attempts.sql
-CREATE OR REPLACE FUNCTION queen.add_nacked_end(ends bigint[], batch_end bigint, committed bigint) RETURNS bigint[]
-LANGUAGE plpgsql IMMUTABLE AS $$
-BEGIN
-    RETURN (SELECT array_agg(lease_end ORDER BY lease_end) FROM (
-        SELECT lease_end FROM unnest(ends || batch_end) AS lease_end WHERE lease_end > committed ORDER BY lease_end DESC LIMIT 16) kept);
-END $$;
-GRANT EXECUTE ON FUNCTION queen.add_nacked_end TO PUBLIC;
-
--- src/store/pop/functions/attempts.sql
-CREATE OR REPLACE FUNCTION queen.nacks_after(ends bigint[], committed bigint) RETURNS int LANGUAGE sql IMMUTABLE
-RETURN cardinality(ends) - width_bucket(committed, ends);
-GRANT EXECUTE ON FUNCTION queen.nacks_after TO PUBLIC;
-
 -- src/store/pop/functions/leases.sql
 CREATE OR REPLACE FUNCTION queen.is_auto_ack_lease(lease_id uuid) RETURNS boolean LANGUAGE sql IMMUTABLE
 RETURN (get_byte(uuid_send(lease_id), 8) >= 192) IS TRUE;
@@ -1227,8 +1211,6 @@ BEGIN
         attempt_start = CASE WHEN c.attempt_end > target THEN c.attempt_start END,
         attempt_end = CASE WHEN c.attempt_end > target THEN c.attempt_end END,
         released_end = greatest(c.released_end, CASE WHEN move_cursor.is_over AND c.batch_end > target THEN c.batch_end END),
-        nacked_ends = CASE WHEN move_cursor.is_over AND c.batch_end > target
-          THEN queen.add_nacked_end(c.nacked_ends, c.batch_end, target) ELSE c.nacked_ends END,
         batch_end = CASE WHEN NOT move_cursor.is_over THEN c.batch_end END,
         worker_id = CASE WHEN NOT move_cursor.is_over THEN c.worker_id END,
         lease_expires_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_expires_at END,

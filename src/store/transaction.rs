@@ -150,8 +150,6 @@ impl AppendTx {
             clear_finished_attempt!("n.committed"),
             ", batch_end = CASE WHEN n.release THEN NULL ELSE c.batch_end END, \
                  released_end = greatest(c.released_end, CASE WHEN n.release AND c.batch_end > n.committed THEN c.batch_end END), \
-                 nacked_ends = CASE WHEN n.release AND c.batch_end > n.committed \
-                   THEN queen.add_nacked_end(c.nacked_ends, c.batch_end, n.committed) ELSE c.nacked_ends END, \
                  last_error = CASE WHEN n.committed = c.committed THEN c.last_error END, \
                  worker_id = CASE WHEN n.release THEN NULL ELSE c.worker_id END, \
                  lease_expires_at = CASE WHEN n.release THEN NULL ELSE c.lease_expires_at END, \

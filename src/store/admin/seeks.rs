@@ -113,10 +113,10 @@ const SEEK: &str = concat!(
     consumed!(),
     ", batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, \
          worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, \
-         handed_out = NULL, handed_at = NULL, next_due = NULL, last_error = NULL, nacked_ends = NULL \
+         handed_out = NULL, handed_at = NULL, next_due = NULL, last_error = NULL \
        FROM targets t WHERE NOT t.is_missing AND c.partition_id = ANY (ARRAY[t.id]) AND c.group_id = t.group_id \
          AND ($6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
-           (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) OR t.committed < ANY (c.nacked_ends) \
+           (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) \
            OR num_nonnulls(c.handed_out, c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends, c.last_error) > 0)))) \
      SELECT count(*), (SELECT count(*) FROM created) < (SELECT count(*) FROM missing) FROM lanes"
 );

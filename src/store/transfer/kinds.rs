@@ -90,8 +90,6 @@ const ENCRYPTED: (&str, &str) = ("is_encrypted", "r.encrypted");
 /// The last error of a cursor or delivery travels as the record's payload, so that it is encrypted and decrypted like one.
 const LAST_ERROR: (&str, &str) = ("queen.error_body(t.last_error)", "coalesce(get_byte(t.last_error, 8) = 1, false)");
 pub(super) const ERROR_OFFSET: Field = ("errorOffset", "queen.error_offset(t.last_error)", "bigint");
-/// Checksums omit this field, because older brokers lack it, and it affects only `deliveryAttempt`.
-pub(super) const NACKED_ENDS: Field = ("nackedLeaseEnds", "t.nacked_ends", "bigint[]");
 const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 
 /// SQL that adds (`"+"`) or subtracts (`"-"`) the last 40 bits of the import's id `$1` in the last 60 bits of a UUID.
@@ -268,7 +266,6 @@ static CURSOR: Kind = Kind {
         ("notBefore", "t.not_before", TIME),
         ("delayedAt", "CASE WHEN t.lease_acquired_at <= t.not_before THEN t.lease_acquired_at END", TIME),
         ("handedOut", "t.handed_out", "bigint"),
-        NACKED_ENDS,
         ERROR_OFFSET,
     ],
     payload: Some(LAST_ERROR),
@@ -280,10 +277,9 @@ static CURSOR: Kind = Kind {
         "LATERAL (SELECT * FROM ( \
            SELECT ctid, q.group_names ->> group_id::text AS name, committed, coalesce(total_consumed, committed + 1) AS consumed, \
              batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out, lease_acquired_at, \
-             CASE WHEN queen.error_offset(last_error) > committed THEN last_error END AS last_error, \
-             CASE WHEN committed < ANY (nacked_ends) THEN queen.add_nacked_end(nacked_ends, NULL, committed) END AS nacked_ends \
+             CASE WHEN queen.error_offset(last_error) > committed THEN last_error END AS last_error \
            FROM queen.log_consumers WHERE partition_id = p.id \
-           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
+           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
              SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot, snapshot_origin) AS exact \
              FROM queen.consumer_groups g \
              WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
@@ -304,23 +300,20 @@ static CURSOR: Kind = Kind {
         ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, CASE WHEN \"handedOut\" IS NOT NULL THEN timestamptz '-infinity' END AS next_due, \
            CASE WHEN \"delayedAt\" <= \"notBefore\" THEN \"delayedAt\" END AS delayed_at, \
            queen.pack_error(\"errorOffset\", encrypted, payload) AS last_error, \
-           CASE WHEN \"nackedLeaseEnds\" IS NOT NULL \
-             THEN queen.add_nacked_end(ARRAY(SELECT unnest(\"nackedLeaseEnds\")), NULL, r.committed) END AS nacked_ends, \
            (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
            FROM placed r), \
          changed AS (UPDATE queen.log_consumers c SET committed = r.committed, total_consumed = nullif(r.consumed, r.committed + 1), \
            batch_retry_count = r.retries, attempts = r.attempts, attempt_start = r.\"attemptStart\", attempt_end = r.\"attemptEnd\", \
            handed_out = r.\"handedOut\", next_due = r.next_due, lease_acquired_at = r.delayed_at, last_error = r.last_error, \
-           nacked_ends = r.nacked_ends, \
            expired_ends = r.\"expiredLeaseEnds\", not_before = r.\"notBefore\" FROM cursors r WHERE c.ctid = r.place), \
          fresh AS MATERIALIZED (SELECT * FROM cursors WHERE place IS NULL), \
          inserted AS (",
         insert_cursors!(
             "fresh",
             "handed_out, next_due, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before, \
-             lease_acquired_at, last_error, nacked_ends",
+             lease_acquired_at, last_error",
             "\"handedOut\", next_due, committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
-             \"expiredLeaseEnds\", \"notBefore\", delayed_at, last_error, nacked_ends"
+             \"expiredLeaseEnds\", \"notBefore\", delayed_at, last_error"
         ),
         ") SELECT FROM cursors"
     )),

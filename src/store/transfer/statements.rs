@@ -5,9 +5,7 @@
 //! which are outdated during an import.
 
 use super::digests::{BUCKETS, Filter};
-use super::kinds::{
-    DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, NACKED_ENDS, PARTITION, Parent, STREAM_STATE, TIME,
-};
+use super::kinds::{DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, PARTITION, Parent, STREAM_STATE, TIME};
 use crate::store::optional_name;
 
 /// A `FROM` item `q` with the queues of tenant `$1`, or only the queue named `$2`. Its column `group_names` maps group
@@ -127,7 +125,7 @@ impl Kind {
     pub(super) fn digests(&self, filter: Filter<'_>) -> String {
         let mut rest = self.fields[self.keys..].to_vec();
         // A record without a last error must keep the checksum that older brokers compute.
-        rest.retain(|field| *field != ERROR_OFFSET && *field != NACKED_ENDS);
+        rest.retain(|field| *field != ERROR_OFFSET);
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
         let error = if self.has_last_error() { error } else { "" };
         rest.extend(self.payload.filter(|_| !self.has_last_error()).map(|(payload, _)| {

@@ -50,7 +50,7 @@ async fn a_finished_claim_leaves_nothing_in_its_cursor(broker: &TestBroker) {
     broker.ack(GROUP, last[..1].to_vec()).await;
     assert_eq!(set(broker).await, (3, 0), "a dead letter before its end");
     let rest = broker.pop(&pop).await;
-    assert_eq!(rest.messages[0].delivery_attempt, 3);
+    assert_eq!(rest.messages[0].delivery_attempt, 2);
     broker.ack(GROUP, rest.items("dlq")).await;
     assert_eq!(set(broker).await, (0, 0), "a dead letter at its end");
 

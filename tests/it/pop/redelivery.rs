@@ -160,21 +160,3 @@ async fn a_redelivery_may_have_another_size() {
         broker.db.expire_leases().await;
     }
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_smaller_redelivery_keeps_the_attempts_of_the_messages_that_it_omits() {
-    for deliveries_max in [0, 9] {
-        let broker = TestBroker::start().await;
-        broker.configure("q", json!({ "maxDeliveries": deliveries_max })).await;
-        broker.push_ids("q", "p", numbered("m", 0..5)).await;
-        for batch in [4, 2, 3, 2] {
-            let popped = broker.pop(&Pop::queue("q").batch(batch).wait_ms(9000)).await;
-            broker.ack("", popped.items("retry")).await;
-        }
-        for attempt in [5, 5, 3, 2, 1] {
-            let popped = broker.pop(&Pop::queue("q").batch(1).wait_ms(9000)).await;
-            assert_eq!(popped.messages[0].delivery_attempt, attempt, "{:?}", popped.ids());
-            broker.ack("", popped.items("completed")).await;
-        }
-    }
-}

@@ -22,8 +22,6 @@ WITH settled AS (
     attempt_start = CASE WHEN c.attempt_end > u.new_committed THEN c.attempt_start END,
     attempt_end = CASE WHEN c.attempt_end > u.new_committed THEN c.attempt_end END,
     released_end = greatest(c.released_end, CASE WHEN u.releases AND c.batch_end > u.new_committed THEN c.batch_end END),
-    nacked_ends = CASE WHEN u.releases AND c.batch_end > u.new_committed
-      THEN queen.add_nacked_end(c.nacked_ends, c.batch_end, u.new_committed) ELSE c.nacked_ends END,
     batch_end = CASE WHEN u.releases THEN NULL ELSE c.batch_end END,
     worker_id = CASE WHEN u.releases THEN NULL ELSE c.worker_id END,
     lease_expires_at = CASE WHEN u.releases THEN NULL ELSE c.lease_expires_at END,

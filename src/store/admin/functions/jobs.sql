@@ -59,13 +59,11 @@ BEGIN
             attempts = CASE WHEN attempt_end > target THEN attempts END, attempt_start = CASE WHEN attempt_end > target THEN attempt_start END,
             attempt_end = CASE WHEN attempt_end > target THEN attempt_end END, last_error = NULL,
             released_end = greatest(released_end, batch_end),
-            nacked_ends = queen.add_nacked_end(nacked_ends, batch_end, committed),
             batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL
         WHERE ctid = c.ctid;
     -- An expired lease stays, because the next claim counts it against maxDeliveries.
     ELSIF c.worker_id IS NULL OR c.lease_expires_at > at THEN
         UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end),
-            nacked_ends = queen.add_nacked_end(nacked_ends, batch_end, committed),
             batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL
         WHERE ctid = c.ctid;
     END IF;

@@ -15,14 +15,12 @@
 WITH candidates AS MATERIALIZED (
   SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.address,
 \if :counted
-    -- After a partial ack, the next message has been in the leases that expired, and in those that a nack ended.
-    -- `attempt_end` covers a nack that a broker of release 0.4 has not listed.
-    x.*, greatest(x.expiries + 1 + coalesce(queen.nacks_after(c.nacked_ends, f.first - 1), 0),
-      CASE WHEN c.attempt_start = f.first THEN c.next_attempt
+    -- After a partial ack, the next message has been in the leases that expired, and in the last one if a nack ended it.
+    x.*, greatest(x.expiries + 1, CASE WHEN c.attempt_start = f.first THEN c.next_attempt
       WHEN c.attempt_end >= f.first AND c.worker_id IS NULL THEN x.expiries + 2 END) AS attempt,
 \else
     CASE WHEN x.is_suspect THEN NULL WHEN c.attempt_start = f.first THEN c.next_attempt
-      ELSE 1 + greatest(queen.nacks_after(c.nacked_ends, f.first - 1), (c.attempt_end >= f.first)::int, 0) END AS attempt,
+      WHEN c.attempt_end >= f.first THEN 2 ELSE 1 END AS attempt,
 \endif
     coalesce(f.held_until, h.next_visible_at) AS again_at,
 \if :counted
@@ -78,7 +76,7 @@ WITH candidates AS MATERIALIZED (
       AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g ON true
   -- Reads the cursor without a lock. `held_until` is the end of its live lease or of its retry delay.
   LEFT JOIN LATERAL (
-    SELECT ctid, xmin, committed, attempt_start, attempt_end, nacked_ends,
+    SELECT ctid, xmin, committed, attempt_start, attempt_end,
 \if :counted
       -- An `autoAck` pop that left its lease behind has delivered nothing.
       CASE WHEN queen.is_auto_ack_lease(worker_id) THEN attempts ELSE attempts + 1 END AS next_attempt,

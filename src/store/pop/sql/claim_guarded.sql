@@ -9,8 +9,7 @@ UPDATE queen.log_consumers c
 SET worker_id = u.worker_id, batch_end = least(p.last_offset, c.committed + u.messages_max),
   lease_acquired_at = statement_timestamp(),
   lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds),
-  attempts = CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1
-    ELSE 1 + greatest(queen.nacks_after(c.nacked_ends, c.committed), (c.attempt_end > c.committed)::int, 0) END,
+  attempts = CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1 WHEN c.attempt_end > c.committed THEN 2 ELSE 1 END,
   attempt_start = c.committed + 1, attempt_end = least(p.last_offset, c.committed + u.messages_max)
 FROM (
   SELECT u.*,

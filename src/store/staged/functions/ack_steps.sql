@@ -142,8 +142,6 @@ BEGIN
         attempt_start = CASE WHEN c.attempt_end > target THEN c.attempt_start END,
         attempt_end = CASE WHEN c.attempt_end > target THEN c.attempt_end END,
         released_end = greatest(c.released_end, CASE WHEN move_cursor.is_over AND c.batch_end > target THEN c.batch_end END),
-        nacked_ends = CASE WHEN move_cursor.is_over AND c.batch_end > target
-          THEN queen.add_nacked_end(c.nacked_ends, c.batch_end, target) ELSE c.nacked_ends END,
         batch_end = CASE WHEN NOT move_cursor.is_over THEN c.batch_end END,
         worker_id = CASE WHEN NOT move_cursor.is_over THEN c.worker_id END,
         lease_expires_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_expires_at END,
