@@ -250,8 +250,7 @@ CREATE TABLE queen.log_consumers (
     due_locked        tid[],
     due_limits        integer[],
     released_end      bigint,
-    last_error        bytea,
-    nacked_ends       bigint[]
+    last_error        bytea
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;

@@ -99,7 +99,7 @@ fn a_hand_over_leases_like_a_guarded_claim() {
     let lease = section("claim_guarded", "UPDATE", "FROM (");
     let lease = lease.replace("least(p.last_offset, c.committed + u.messages_max)", "u.batch_end");
     // New messages cannot have been part of an earlier lease.
-    let lease = lease.replace(&section("claim_guarded", "1 + greatest(", " END,"), "1");
+    let lease = lease.replace(&section("claim_guarded", "WHEN c.attempt_end", "ELSE"), "");
     let group = section("claim_guarded", "WHERE u.group_id", "OFFSET").replace("$2", "$16");
     let cursor = section("claim_guarded", "WHERE c.ctid", "AND c.committed");
     assert_copied(&["append_and_hand_over", "append_shared"], &format!("{lease}…{group}…{cursor}"));
