@@ -195,6 +195,7 @@ impl Peers {
     pub async fn heartbeat(&self) -> StoreResult<()> {
         let others = self.inner.store.heartbeat(self.inner.id, &self.inner.name).await?;
         metrics::gauge!(crate::metrics::PEERS).set(others as f64);
+        self.inner.memory.ready.set_brokers(1 + others as usize);
         self.set_peers(others > 0);
         Ok(())
     }

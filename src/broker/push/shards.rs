@@ -141,6 +141,8 @@ pub struct Shard {
 pub struct Worker {
     memory: WorkerMemory,
     side: SideFlush,
+    /// The number of brokers when the last flush began.
+    brokers: usize,
 }
 
 impl Batch for Shard {
@@ -149,10 +151,10 @@ impl Batch for Shard {
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes in progress";
 
-    fn lingers(Worker { memory, .. }: &Worker, jobs: &[PushJob]) -> bool {
+    fn lingers(Worker { memory, brokers, .. }: &Worker, jobs: &[PushJob]) -> bool {
         let messages: usize = jobs.iter().map(|job| job.packed.len()).sum();
         let is_shared = jobs.windows(2).any(|pair| matches!(pair, [a, b] if !a.held.is_same(&b.held)));
-        is_shared && (jobs.len() >= LINGER_JOBS && !memory.were_pops_waiting || messages >= LINGER_MESSAGES)
+        is_shared && is_heavy_load(jobs.len(), messages, *brokers, memory.were_pops_waiting)
     }
 
     /// Whether the next write should start before the responses to the previous write are sent. It should if consumers
@@ -164,7 +166,7 @@ impl Batch for Shard {
     fn state(&self) -> Worker {
         let tails = self.is_guarded.then(|| Tails::new(&self.writing.dedup));
         let memory = WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails, were_pops_waiting: false };
-        Worker { memory, side: SideFlush::default() }
+        Worker { memory, side: SideFlush::default(), brokers: 1 }
     }
 
     fn weight(job: &PushJob) -> usize {
@@ -172,7 +174,8 @@ impl Batch for Shard {
     }
 
     async fn run(&self, worker: &mut Worker, jobs: Vec<PushJob>) -> Vec<PushJob> {
-        let Worker { memory, side } = worker;
+        let Worker { memory, side, brokers } = worker;
+        *brokers = self.announcer.ready().brokers();
         if side.has_ended() {
             side.join(memory, &self.arrivals).await;
         }
@@ -325,6 +328,12 @@ impl Shard {
     }
 }
 
+/// Whether a commit of this size shows enough load to wait for more pushes. A load balancer divides the pushes among the
+/// brokers, so the database's load is that many times greater.
+fn is_heavy_load(jobs: usize, messages: usize, brokers: usize, were_pops_waiting: bool) -> bool {
+    jobs * brokers >= LINGER_JOBS && !were_pops_waiting || messages * brokers >= LINGER_MESSAGES
+}
+
 /// Finds the pushes that may already be stored because a COMMIT response was lost, and returns where each came from.
 fn in_doubt(partitions: &[PartitionBatch]) -> Vec<&Origin> {
     let jobs = partitions.iter().flat_map(|partition| &partition.jobs);
@@ -380,6 +389,16 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+
+    #[test]
+    fn a_load_stays_heavy_when_several_brokers_divide_it() {
+        for brokers in [1, 2, 4] {
+            assert!(is_heavy_load(8 / brokers, 8 / brokers, brokers, false));
+            assert!(is_heavy_load(8 / brokers, 80 / brokers, brokers, true));
+            assert!(!is_heavy_load(8 / brokers, 8 / brokers, brokers, true));
+            assert!(!is_heavy_load(4 / brokers, 40 / brokers, brokers, false));
+        }
+    }
 
     #[test]
     fn only_jobs_that_cannot_be_spooled_wait_for_a_connection_twice() {

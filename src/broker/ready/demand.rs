@@ -75,6 +75,15 @@ impl ReadyIndex {
         self.inner.broker_id
     }
 
+    /// The number of brokers that serve this database, including this one, at the last heartbeat.
+    pub fn brokers(&self) -> usize {
+        self.inner.brokers.load(Ordering::Relaxed)
+    }
+
+    pub fn set_brokers(&self, count: usize) {
+        self.inner.brokers.store(count, Ordering::Relaxed);
+    }
+
     /// Returns the number of consumers, on all brokers, among which a backlog should be divided. `asking` pops are
     /// about to lease messages.
     pub fn consumers(&self, group: &ReadyGroup, asking: usize) -> usize {

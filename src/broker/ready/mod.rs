@@ -123,6 +123,7 @@ struct Inner {
     removals: AtomicU64,
     /// Whether other brokers serve this database, and can therefore end leases.
     has_peers: AtomicBool,
+    brokers: AtomicUsize,
     broker_id: Uuid,
     demand: Mutex<demand::Demand>,
     /// The unsent offers to other brokers.
@@ -170,6 +171,7 @@ impl ReadyIndex {
                 named: RwLock::default(),
                 removals: AtomicU64::default(),
                 has_peers: AtomicBool::default(),
+                brokers: AtomicUsize::new(1),
                 broker_id: Uuid::new_v4(),
                 demand: Mutex::default(),
                 offers: Mutex::default(),
