@@ -4,12 +4,13 @@ from html import escape
 
 from .results import Results
 from .tables import full_load
+from .ties import ties_with_regent
 from .wording import DURABLE, TRAFFIC, number
 
 TITLE = "CPU microseconds per durable message at full load (lower is better)"
 WIDTH = 720
 BAR_LEFT = 190
-BAR_MAX = 470
+BAR_MAX = 450
 # The chart has its own background, so it stays readable where the page's theme differs from the browser's.
 STYLE = """
 text{fill:#1f2328}.back{fill:#fff}.other{fill:#8c959f}.regent{fill:#0b62c4}
@@ -33,9 +34,10 @@ def cpu_chart(results: Results) -> str:
         y += 28
         for peer, name in DURABLE.items():
             cost = costs[traffic, peer]
+            tie = " (tie)" if ties_with_regent(results, full_load(results, peer, traffic), "cpu_us") else ""
             shapes.append(text(BAR_LEFT - 8, y + 12, name.replace("`", ""), "end"))
             shapes.append(rect(BAR_LEFT, y, cost * scale, 15, "regent" if peer == "regent" else "other"))
-            shapes.append(text(BAR_LEFT + cost * scale + 6, y + 12, number(cost)))
+            shapes.append(text(BAR_LEFT + cost * scale + 6, y + 12, number(cost) + tie))
             y += 19
     height = y + 14
     head = (

@@ -1,9 +1,9 @@
 """Finds the measurements in which a peer beats Regent, so that the published list cannot omit one."""
 
 from .results import Results, Row, is_overloaded, select
+from .ties import is_tie
 from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, load_name, number, table
 
-RATIO_MIN = 1.1
 PRODUCTS = {"nats": "NATS", "rabbitmq": "RabbitMQ", "table": "table"}
 MEASURES = {"cpu_us": "CPU time", "rate": "Throughput", "p50_ms": "Median latency", "p99_ms": "p99 latency"}
 
@@ -12,8 +12,9 @@ def cell(ours: Row, peers: list[Row], key: str) -> str:
     """The peers that beat Regent, with their factors. If Regent was overloaded, only throughput is comparable."""
     if key not in ours or (is_overloaded(ours) and key != "rate"):
         return ""
+    peers = [peer for peer in peers if not is_tie(ours, peer, key)]
     ratios = {PRODUCTS[peer["peer"].split("-")[0]]: peer[key] / ours[key] if key == "rate" else ours[key] / peer[key] for peer in peers}
-    return ", ".join(f"{name} {number(ratio)}×" for name, ratio in ratios.items() if ratio >= RATIO_MIN or is_overloaded(ours))
+    return ", ".join(f"{name} {number(ratio)}×" for name, ratio in ratios.items() if ratio > 1)
 
 
 def losses(results: Results) -> str:

@@ -16,6 +16,10 @@ SIZING_TWO_BROKERS = [(256, 1, 1_000), (256, 10, 5_000)]
 SETTLE_SECONDS = 90
 
 
+def by_round(rounds: list[Row], *keys: str) -> Row:
+    return {f"{key}_by_round": [each[key] for each in rounds] for key in keys}
+
+
 def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seconds: int = 5, paced_seconds: int = 0) -> list[Row]:
     servers = '--broker-cmd "$CMD" --nats-server "$NATS_SERVER" --rabbitmq-server "$RABBITMQ_SERVER"'
     arguments = f"compare {servers} --peers {peers} --traffic {traffic}"
@@ -27,8 +31,9 @@ def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seco
             runner.versions[product] = median["version"]
         # Latency at full load only reflects the backlog that the generator allows.
         full = {key: median["full"][key] for key in ("offered", "rate", "cpu_us")}
-        rows.append(conditions | full | {"cpu_us_by_round": [each["full"]["cpu_us"] for each in run["rounds"]]})
-        rows += [conditions | paced for paced in median["paced"]]
+        rows.append(conditions | full | by_round([each["full"] for each in run["rounds"]], "cpu_us", "rate"))
+        for nth, paced in enumerate(median["paced"]):
+            rows.append(conditions | paced | by_round([each["paced"][nth] for each in run["rounds"]], "cpu_us", "p50_ms", "p99_ms"))
     return rows
 
 

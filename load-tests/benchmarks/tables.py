@@ -1,9 +1,11 @@
 """The generated passages of the README and the benchmark page."""
 
 from .results import Results, Row, is_overloaded, select
+from .ties import RATIO_MIN, ties_with_regent
 from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, load_name, number, table
 
 SECONDS_PER_DAY = 86_400
+TIE = "†"
 
 
 def full_load(results: Results, peer: str, traffic: str) -> Row:
@@ -11,14 +13,23 @@ def full_load(results: Results, peer: str, traffic: str) -> Row:
     return row
 
 
+def figure(results: Results, row: Row, key: str) -> str:
+    return number(row[key]) + (TIE if ties_with_regent(results, row, key) else "")
+
+
+def comparison(head: list[str], rows: list[list[str]]) -> str:
+    text = table(head, rows)
+    return f"{text}\n\n{TIE} A tie with Regent." if TIE in text else text
+
+
 def headline(results: Results) -> str:
     machine = results["machine"]
     dense, ordinary, single = (number(full_load(results, "regent", traffic)["rate"]) for traffic in TRAFFIC)
-    rows = [[name, *(number(full_load(results, peer, traffic)["cpu_us"]) for traffic in TRAFFIC)] for peer, name in DURABLE.items()]
+    rows = [[DURABLE[peer], *(figure(results, full_load(results, peer, traffic), "cpu_us") for traffic in TRAFFIC)] for peer in DURABLE]
     return (
-        f"On {machine['cores']} cores ({machine['cpu']}) shared with PostgreSQL and the load generator, Regent handles\n"
-        f"**{dense} messages per second** in batches of 100, {ordinary} in batches of 10, and {single} without batching.\n\n"
-    ) + table(["CPU microseconds per durable message", *TRAFFIC.values()], rows)
+        f"In short runs on {machine['cores']} cores ({machine['cpu']}) shared with PostgreSQL and the load generator, Regent peaks at\n"
+        f"{dense} messages per second in batches of 100, {ordinary} in batches of 10, and {single} without batching.\n\n"
+    ) + comparison(["CPU microseconds per durable message", *TRAFFIC.values()], rows)
 
 
 def setup(results: Results) -> str:
@@ -33,15 +44,18 @@ def setup(results: Results) -> str:
 def noise(results: Results) -> str:
     rounds = [row["cpu_us_by_round"] for row in select(results, offered=None)]
     spread = max(max(costs) / min(costs) - 1 for costs in rounds)
-    return f"CPU time differed by up to {spread:.0%} between identical rounds, and latency can vary more, so ignore small differences."
+    return (
+        f"CPU time differed by up to {spread:.0%} between identical rounds, and latency can vary more.\n"
+        f"Two results are a tie if the ranges of their rounds overlap, or their medians differ by less than {RATIO_MIN - 1:.0%}."
+    )
 
 
 def cost_table(results: Results, peers: dict[str, str], traffics: dict[str, str]) -> str:
     def cell(row: Row) -> str:
-        return f"**{number(row['cpu_us'])}** ({number(row['rate'])})"
+        return f"**{figure(results, row, 'cpu_us')}** ({figure(results, row, 'rate')})"
 
     rows = [[name, *(cell(full_load(results, peer, traffic)) for traffic in traffics)] for peer, name in peers.items()]
-    return table(["Broker", *traffics.values()], rows)
+    return comparison(["Broker", *traffics.values()], rows)
 
 
 def cost(results: Results) -> str:
@@ -55,11 +69,11 @@ def unordered(results: Results) -> str:
 def latency(results: Results) -> str:
     def cell(peer: str, load: Row) -> str:
         (row,) = select(results, peer=peer, traffic=load["traffic"], offered=load["offered"])
-        return "Overloaded" if is_overloaded(row) else f"{number(row['p50_ms'])} / {number(row['p99_ms'])}"
+        return "Overloaded" if is_overloaded(row) else f"{figure(results, row, 'p50_ms')} / {figure(results, row, 'p99_ms')}"
 
     loads = [row for traffic in TRAFFIC for row in select(results, peer="regent", traffic=traffic) if row["offered"]]
     rows = [[load_name(load["traffic"], load["offered"]), *(cell(peer, load) for peer in DURABLE)] for load in loads]
-    return table(["Traffic", *DURABLE.values()], rows)
+    return comparison(["Traffic", *DURABLE.values()], rows)
 
 
 def sizing(results: Results) -> str:

@@ -4,6 +4,7 @@ import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 from . import pages, results, tables
@@ -43,7 +44,7 @@ class Benchmarks(unittest.TestCase):
         self.results = tied_results(self.root)
         results.save(self.root, self.results)
 
-    def change(self, peer: str, offered: int | None, **figures: float) -> None:
+    def change(self, peer: str, offered: int | None, **figures: float | list[float]) -> None:
         results.select(self.results, peer=peer, traffic="single", offered=offered)[0].update(figures)
 
     def edit(self, page: str, old: str, new: str) -> None:
@@ -86,6 +87,32 @@ class Benchmarks(unittest.TestCase):
             "| No batching, full load, non-durable peers |  | NATS 2.0× |  |  |",
         ]
         self.assertEqual(losses(self.results).splitlines()[2:], expected)
+
+    def test_a_difference_is_a_tie_in_either_direction_if_the_rounds_overlap(self) -> None:
+        for cost, rounds, is_tie in ((70, [60, 70, 105], True), (70, [60, 70, 95], False), (150, [105, 150], True), (150, [150], False)):
+            with self.subTest(rounds=rounds):
+                self.change("nats-safe", None, cpu_us=cost, cpu_us_by_round=list(rounds))
+                self.assertEqual(f"| {cost}† |" in tables.headline(self.results), is_tie)
+                self.assertEqual(f"**{cost}†**" in tables.cost(self.results), is_tie)
+                self.assertEqual(f">{cost} (tie)<" in cpu_chart(self.results), is_tie)
+                self.assertEqual("NATS" in losses(self.results), cost < 100 and not is_tie)
+
+    def test_close_medians_tie_although_the_rounds_do_not_overlap(self) -> None:
+        self.change("nats-safe", None, cpu_us=95, cpu_us_by_round=[95])
+        self.assertRegex(tables.headline(self.results), r"(?s)Regent \| 100 \|.* 95† .*† A tie with Regent")
+
+    def test_each_latency_ties_by_its_own_rounds(self) -> None:
+        self.change("nats-safe", 300, p50_ms=1, p50_ms_by_round=[1, 1, 2], p99_ms=5, p99_ms_by_round=[4, 5, 12])
+        self.assertIn("| 3.0 / 9.0 | 1.0 / 5.0† |", tables.latency(self.results))
+        self.assertIn("|  |  | NATS 3.0× |  |", losses(self.results))
+
+    def test_the_rounds_of_each_load_are_recorded(self) -> None:
+        figures = [dict.fromkeys(["offered", "rate", "cpu_us", "p50_ms", "p99_ms"], value) for value in range(6)]
+        rounds = [{"full": figures[first], "paced": figures[first + 1 : first + 3]} for first in (0, 3)]
+        runner = Mock()
+        runner.load.return_value = [{"peer": "table-safe", "traffic": "single", "median": rounds[0], "rounds": rounds}]
+        full, slow, fast = PARTS["single"](runner)
+        self.assertEqual([full["rate_by_round"], slow["p50_ms_by_round"], fast["p99_ms_by_round"]], [[0, 3], [1, 4], [2, 5]])
 
     def test_an_overloaded_regent_has_no_latency_and_loses_on_throughput(self) -> None:
         self.change("regent", 300, rate=150, p50_ms=800)
