@@ -29,6 +29,7 @@ pub async fn run(broker: &Broker, out: &mut Out) -> CliResult {
             let mark = match finding["verdict"].as_str() {
                 Some("good") => "ok  ",
                 Some("bad") => "BAD ",
+                _ if finding["problem"]["severity"] == "critical" => "CRIT",
                 _ => "WARN",
             };
             let since = finding["problem"]["since"]

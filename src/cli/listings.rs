@@ -46,7 +46,8 @@ impl Queues {
         let wanted = self.text.unwrap_or_default().to_lowercase();
         let mut queues = names::all_queues(broker).await?;
         queues.retain(|queue| text_of(&queue["name"]).to_lowercase().contains(&wanted));
-        if let Some(hint) = names::command_hint("queue", &wanted) {
+        // A script may really search for a word such as "config", and expects an empty list.
+        if let Some(hint) = names::command_hint("queue", &wanted).filter(|_| !out.is_json) {
             if queues.is_empty() {
                 return Err(Failure::Failed(format!("No queue has {wanted:?} in its name.{hint}")));
             }

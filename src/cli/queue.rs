@@ -191,19 +191,13 @@ impl Queue {
     }
 
     async fn configure(&self, broker: &Broker, out: &mut Out) -> CliResult {
-        let mut options = self.options()?;
+        let options = self.options()?;
         let before = if self.create {
             names::find_queue(broker, &self.name).await?
         } else {
             let found = names::existing_queue(broker, &self.name).await;
             Some(found.map_err(|failure| failure.and("To create a queue, pass --create."))?)
         };
-        // A label can really be "none". Repeating the command that set it must not hide the queue from its consumers.
-        for (name, _) in self.set.iter().filter(|(_, value)| value.trim() == "none") {
-            if before.as_ref().is_some_and(|queue| queue["options"][name.trim()] == "none") {
-                options.insert(name.trim().to_owned(), "none".into());
-            }
-        }
         let body = json!({"queue": self.name, "mode": "merge", "options": options});
         validate::name("the queue name", &self.name)?;
         let planned = options::check(&options, before.as_ref())?;

@@ -20,6 +20,8 @@ pub async fn operation(broker: &Broker, path: &str, operation: &str) -> CliResul
         {
             Ok(())
         }
+        // A read-only token may preview a change, although it cannot have it validated.
+        Err(Failure::Refused { text, .. }) if text.starts_with("Insufficient permissions") => Ok(()),
         other => other.map(drop),
     }
 }

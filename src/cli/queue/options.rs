@@ -12,6 +12,9 @@ use crate::http::console::options::{Kind, Setting, settings, warnings};
 use crate::input;
 use crate::input::duration::Unit;
 
+/// Stands for an empty text option. It has parentheses because `none` is a valid label.
+const UNSET: &str = "(none)";
+
 pub fn setting(name: &str) -> Option<&'static Setting> {
     settings().find(|setting| setting.key == name)
 }
@@ -31,6 +34,9 @@ pub fn help() -> String {
 /// Formats an option's value with its unit, so that `--set` reads it back as the same value.
 fn exact(setting: &Setting, options: &QueueOptions) -> String {
     let (value, shown) = ((setting.get)(options), setting.shown(options));
+    if value.as_str().is_some_and(str::is_empty) {
+        return UNSET.to_owned();
+    }
     if value.as_i64().is_none_or(|number| number <= 0) {
         return shown;
     }
@@ -51,7 +57,11 @@ pub fn shown(name: &str, options: Option<&QueueOptions>, raw: &Value) -> String 
 pub fn typed(name: &str, text: &str) -> Value {
     match setting(name).map(|setting| setting.kind) {
         _ if text.is_empty() => Value::Null,
-        Some(Kind::Text) if text == "none" => Value::Null,
+        Some(Kind::Text) if text == UNSET => Value::Null,
+        Some(Kind::Text) if text == "none" => {
+            note(&format!("{name}=none stores the word \"none\". To clear the option, write {name}= without a value."));
+            text.into()
+        }
         Some(Kind::Time(Unit::Milliseconds, _)) if input::typed_whole(text) > Some(0) => {
             note(&format!("{name}={text} means {text} ms. For seconds, write {text}s."));
             text.into()

@@ -88,3 +88,13 @@ async fn a_producer_replaces_its_own_timers_and_a_worker_replaces_any() {
         assert_eq!(reply.expect(200).json()["results"][0]["status"], status);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_only_token_can_preview_a_timer() {
+    let broker = guarded(|_| {}).await;
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+    command.args("timers set q k 1 --in 1h --dry-run".split(' '));
+    command.env("REGENT_URL", broker.address.to_string()).env("REGENT_TOKEN", token_of("viewer", "read-only"));
+    let output = command.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+}

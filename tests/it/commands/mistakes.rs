@@ -13,6 +13,7 @@ async fn a_guessed_command_gets_a_suggestion_unless_it_names_a_queue() {
         (0, "version", env!("CARGO_PKG_VERSION")),
         (1, "queue list", "regent queues"),
         (1, "queues list", "regent queues"),
+        (0, "queues config --json", "[]"),
         (1, "group ls", "regent groups"),
         (1, "queue create", "regent queue NAME --create"),
         (2, "queue purge q", "regent erase NAME --all"),
@@ -79,4 +80,17 @@ async fn a_push_to_a_full_queue_says_why_it_waits() {
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let said = lines.next_line().await.unwrap().unwrap();
     assert!(said.contains("maxStoredBytes") && said.contains("Retrying"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_queue_is_critical_but_does_not_fail_the_doctor() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({"maxStoredBytes": 1})).await;
+    let push = json!({"items": [{"queue": "q", "payload": 1}]});
+    eventually(3 * PATIENCE, async || broker.post_json("/api/v1/push", &push).await.status == 429).await;
+    // The exit code is always 4 here, because the test database runs without fsync.
+    eventually(3 * PATIENCE, async || says(&broker, 4, &["doctor"]).await.contains("CRIT queues")).await;
+    let report = broker.get("/api/v1/system/doctor").await.json();
+    let full = report["findings"].as_array().unwrap().iter().find(|one| one["problem"]["kind"] == "queue_full");
+    assert_eq!(full.unwrap()["verdict"], "doubtful");
 }

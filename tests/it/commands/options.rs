@@ -99,9 +99,8 @@ async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_label_that_is_literally_none_survives_being_set_again() {
+async fn a_label_can_be_the_word_none() {
     let broker = TestBroker::start().await;
-    broker.configure("q", json!({"task": "none"})).await;
-    says(&broker, 0, &["queue", "q", "--set", "task=none"]).await;
+    script(&broker, &[(0, "queue q --create --set task=none", "To clear the option")]).await;
     assert_eq!(answers(&broker, &["queue", "q"]).await["options"]["task"], "none");
 }

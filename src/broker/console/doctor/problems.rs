@@ -43,7 +43,9 @@ pub fn diagnosis(problem: Problem) -> Diagnosis {
         place = if place.is_empty() { format!("tenant {tenant}") } else { format!("{place} of tenant {tenant}") };
     }
     let found = if place.is_empty() { problem.found.clone() } else { format!("{place}: {}", problem.found) };
-    let verdict = if problem.is_critical { Severity::Bad } else { Severity::Doubtful };
+    // Deployment scripts stop at a bad verdict. A backlog must not block the deployment that would fix its consumers.
+    let is_workload = matches!(subject(&problem), "queues" | "consumers");
+    let verdict = if problem.is_critical && !is_workload { Severity::Bad } else { Severity::Doubtful };
     (Finding { what: subject(&problem), verdict, found, advice: problem.advice() }, Some(problem))
 }
 
