@@ -1,21 +1,22 @@
 """The programs in the documentation, made into commands. What they depend on stays in the cache folder."""
 
 import os
+import textwrap
 
 from environment import ROOT, cache_dir, call, home_of
 
 
 def blocks(page):
-    """(heading, language, text) of every block of code."""
+    """(heading, language, text) of every block of code. The language includes any marker for tests/guides/run."""
     heading, language, lines = "", None, []
     for line in (ROOT / page).read_text().splitlines():
-        if language is not None and line == "```":
-            yield heading, language, "\n".join(lines) + "\n"
+        if language is not None and line.strip() == "```":
+            yield heading, language, textwrap.dedent("\n".join(lines)) + "\n"
             language = None
         elif language is not None:
             lines.append(line)
-        elif line.startswith("```"):
-            language, lines = line[3:], []
+        elif line.lstrip().startswith("```"):
+            language, lines = line.strip()[3:], []
         elif line.startswith("#"):
             heading = line.lstrip("# ")
 

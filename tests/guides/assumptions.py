@@ -1,0 +1,88 @@
+"""What each page assumes that its reader already has. A script that names localhost:6633 gets a second broker with its own database."""
+
+from typing import NamedTuple
+
+
+class Assumptions(NamedTuple):
+    flags: tuple[str, ...] = ()
+    replacements: tuple[tuple[str, str], ...] = ()
+    before: str = ""
+    # Checks a result that the examples could miss without any error.
+    after: str = ""
+
+
+SECRET = "0123456789abcdef" * 4
+TENANT = "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01"
+TENANCY = ("--tenancy-header", "--trusted-proxy")
+PUSH_ORDER = "regent push orders '\"first order\"'"
+PUSH_AS_TENANT = """curl -H "x-queen-tenant: $TENANT" localhost:6632/api/v1/push -d '{"items": [{"queue": "orders", "payload": 1}]}' """
+ORDER_HAS_ARRIVED = "regent export orders --url localhost:6633 | grep 'first order'"
+
+START_HAPROXY = """
+touch tenants.map
+cat >haproxy.cfg <<END
+global
+  maxconn 10
+  stats socket $HOME/admin.sock level admin
+defaults
+  mode http
+frontend clients
+  bind $HOME/clients.sock
+  use_backend %[req.hdr(x-queen-tenant),map($HOME/tenants.map,cell-a)]
+backend cell-a
+  server a localhost:6632
+backend cell-b
+  server b localhost:6633
+END
+haproxy -db -f haproxy.cfg &
+until [[ -S admin.sock ]]; do kill -0 $!; sleep 0.1; done
+"""
+
+# The page must name every table without a primary key, and its statements that add one must work.
+CHECK_PRIMARY_KEYS = """
+tables=$(psql "$DATABASE_URL" -Atc "SELECT relname FROM pg_class c WHERE relnamespace = 'queen'::regnamespace AND relkind = 'r'
+                                    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)")
+for table in $tables; do
+  echo "$table"
+  grep -qE "queen.$table ADD|\\`$table\\`" "$REPOSITORY/docs/database.md"
+done
+grep '^ALTER TABLE' "$REPOSITORY/docs/database.md" | psql "$DATABASE_URL" -v ON_ERROR_STOP=1
+"""
+
+ASSUMPTIONS = {
+    "docs/backup.md": Assumptions(before=PUSH_ORDER, after=ORDER_HAS_ARRIVED),
+    "docs/database.md": Assumptions(after=CHECK_PRIMARY_KEYS),
+    "docs/export.md": Assumptions(before=f"{PUSH_ORDER}; regent context set production --url localhost:6633", after=ORDER_HAS_ARRIVED),
+    "docs/export-format.md": Assumptions(before=f"{PUSH_ORDER}; regent export orders --output orders.jsonl"),
+    "docs/from-queen-mq.md": Assumptions(
+        replacements=(("queen:6632", "localhost:6632"), ("regent:6632", "localhost:6633")),
+        before=f"regent queue orders --create; curl 'localhost:6632/api/v1/pop/queue/orders?consumerGroup=billing'; {PUSH_ORDER}",
+        after=ORDER_HAS_ARRIVED,
+    ),
+    "docs/jobs.md": Assumptions(
+        # A reader stops the consumer with Ctrl-C.
+        replacements=(("regent consume", "regent consume --count 2"),),
+        before="printf '#!/bin/sh\\ncat\\n' >resize; chmod +x resize",
+        after="curl localhost:6632/api/v1/resources/queues/images | jq -e '.options.ordered == false'",
+    ),
+    "docs/moving.md": Assumptions(
+        flags=TENANCY,
+        replacements=(
+            ("cell-a.example.com:6632", "localhost:6632"),
+            ("cell-b.example.com:6632", "localhost:6633"),
+            ("managed.example.com:6632", "localhost:6633"),
+            ("/run/haproxy", "$HOME"),
+            ("/etc/haproxy", "$HOME"),
+            # A busy machine can exceed the default.
+            ("regent move", "regent move --max-hold 60s"),
+        ),
+        before=f"TENANT={TENANT}; {PUSH_ORDER}; {PUSH_AS_TENANT}; {START_HAPROXY}",
+        after=f'{ORDER_HAS_ARRIVED}; grep "$TENANT cell-b" tenants.map',
+    ),
+    # These copies make `make sql` use the ./data of this broker.
+    "docs/recipes.md": Assumptions(before='mkdir .ci; cp "$REPOSITORY/Makefile" .; cp "$REPOSITORY/.ci/sql" .ci'),
+    # tests/sqs/run repeats this page with authentication.
+    "docs/sqs.md": Assumptions(flags=("--sqs-secret", SECRET)),
+    "docs/tenants.md": Assumptions(flags=TENANCY, before=f"TENANT={TENANT} REGENT_TOKEN=unchecked"),
+    "docs/tokens.md": Assumptions(flags=("--jwt-enabled", "--jwt-secret", SECRET), before=f"secret={SECRET}"),
+}
