@@ -5,6 +5,7 @@
 //! queue's lag values are updated when its scan completes.
 
 use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
 
@@ -21,6 +22,10 @@ const REFRESH_POSITIONS_MAX: usize = 40_000;
 /// limit of a refresh. Every broker repeats that scan, so it must stay near 1% of a core.
 const LONG_SCAN_POSITIONS: usize = 1_000_000;
 const LONG_SCAN_WEIGHT: usize = 5;
+/// The lag in seconds grows even in an unchanged queue, whose statistics may not be recomputed for hours. Its scan is repeated after
+/// this time, or later if the repetitions of all queues would read more than [`REPEAT_POSITIONS_PER_SECOND`] pairs.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+const REPEAT_POSITIONS_PER_SECOND: usize = 500;
 /// Per queue, only this many groups get a metric series, chosen by the largest backlog.
 const SHOWN_MAX: usize = 20;
 
@@ -43,9 +48,22 @@ struct Scan {
     queue: QueueId,
     /// When the queue's saved statistics were computed. The lag is scanned again once that time changes.
     computed_at: Option<DateTime<Utc>>,
+    started: Instant,
     after: Option<String>,
     positions: usize,
     backlogs: Backlogs,
+}
+
+impl Scan {
+    fn new(queue: QueueId, computed_at: Option<DateTime<Utc>>) -> Scan {
+        Scan { queue, computed_at, started: Instant::now(), after: None, positions: 0, backlogs: Backlogs::new() }
+    }
+
+    /// Whether the result can still be shown. `queues` is the number of queues that need scans.
+    fn is_current(&self, computed_at: Option<DateTime<Utc>>, queues: usize, now: Instant) -> bool {
+        let pause = Duration::from_secs((self.positions * queues / REPEAT_POSITIONS_PER_SECOND) as u64);
+        self.computed_at == computed_at && now.duration_since(self.started) < pause.max(REPEAT_AFTER)
+    }
 }
 
 /// The lag scans that are in progress, and the latest completed scan of each queue.
@@ -74,15 +92,9 @@ impl GroupLags {
         self.finished.retain(|queue, _| to_scan.contains_key(queue));
         self.in_progress.retain(|scan| to_scan.contains_key(&scan.queue));
         for (&queue, &computed_at) in &to_scan {
-            let is_current = self.finished.get(&queue).is_some_and(|scan| scan.computed_at == computed_at);
+            let is_current = self.finished.get(&queue).is_some_and(|scan| scan.is_current(computed_at, to_scan.len(), Instant::now()));
             if !is_current && self.in_progress.iter().all(|scan| scan.queue != queue) {
-                self.in_progress.push_back(Scan {
-                    queue,
-                    computed_at,
-                    after: None,
-                    positions: 0,
-                    backlogs: Backlogs::new(),
-                });
+                self.in_progress.push_back(Scan::new(queue, computed_at));
             }
         }
         self.scan(store, minutes, |queue| of(queue).count()).await?;
@@ -159,14 +171,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_scan_slows_down_only_while_all_scanned_queues_are_idle() {
-        let scan = |queue| Scan {
-            queue: QueueId(queue),
-            computed_at: None,
-            after: None,
-            positions: LONG_SCAN_POSITIONS,
-            backlogs: Backlogs::new(),
+    fn an_unchanged_queue_is_scanned_again_unless_that_is_too_costly() {
+        let is_current = |(positions, queues, seconds)| {
+            let scan = Scan { positions, ..Scan::new(QueueId(1), None) };
+            scan.is_current(None, queues, scan.started + Duration::from_secs(seconds))
         };
+        let cases = [(1_000, 1, 59), (1_000, 1, 60), (1_000, 100, 60), (1_000_000, 1, 60)];
+        assert_eq!(cases.map(is_current), [true, false, true, true]);
+    }
+
+    #[test]
+    fn a_long_scan_slows_down_only_while_all_scanned_queues_are_idle() {
+        let scan = |queue| Scan { positions: LONG_SCAN_POSITIONS, ..Scan::new(QueueId(queue), None) };
         let lags = GroupLags { in_progress: VecDeque::from([scan(2)]), ..GroupLags::default() };
         let weight = |queue_id| {
             lags.weight(&scan(1), &[WatchedMinute { queue_id, push_messages: 1, ..WatchedMinute::default() }])
