@@ -92,7 +92,10 @@ impl GroupLags {
         self.finished.retain(|queue, _| to_scan.contains_key(queue));
         self.in_progress.retain(|scan| to_scan.contains_key(&scan.queue));
         for (&queue, &computed_at) in &to_scan {
-            let is_current = self.finished.get(&queue).is_some_and(|scan| scan.is_current(computed_at, to_scan.len(), Instant::now()));
+            let is_current = self
+                .finished
+                .get(&queue)
+                .is_some_and(|scan| scan.is_current(computed_at, to_scan.len(), Instant::now()));
             if !is_current && self.in_progress.iter().all(|scan| scan.queue != queue) {
                 self.in_progress.push_back(Scan::new(queue, computed_at));
             }

@@ -37,6 +37,8 @@ const IDLE_PARTITIONS_MAX: i64 = 10_000;
 /// Each statistics update also recomputes a few queues that may not have changed. It reads at most this many partitions
 /// for them.
 const SWEEP_PARTITIONS_MAX: i64 = 4_000;
+/// For the large queues among them, it reads at most this many (partition, group) pairs on average.
+const SWEEP_POSITIONS_MAX: i64 = 12_000;
 /// Each statistics update also recomputes the next queues in id order, even if unchanged. It takes at most this many.
 const SWEEP_QUEUES_MAX: i64 = 1_000;
 /// A request for statistics first recomputes changed queues, reading about this many partitions at most.
@@ -93,11 +95,19 @@ struct Scans {
     in_progress: Option<Scan>,
     /// Whether a queue was added since the last update, even one that was already waiting.
     has_changes: bool,
+    /// The (partition, group) pairs that were read, less those that [`Scans::may_sweep`] has allowed.
+    positions: i64,
 }
 
 impl Scans {
     fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.in_progress.is_none()
+    }
+
+    /// Whether this update may read further pages. After a page with many groups, the next updates read none.
+    fn may_sweep(&mut self) -> bool {
+        self.positions = (self.positions - SWEEP_POSITIONS_MAX).max(0);
+        self.positions == 0
     }
 
     /// The number of partitions to read in this update.
@@ -179,11 +189,16 @@ impl Statistics {
         let interval_ms = millis(self.config.interval());
         // Accept 90% of the interval as elapsed. Otherwise a slightly early call would skip a whole interval.
         if let Some(from) = self.store.begin_job_run("statistics", interval_ms.saturating_mul(9) / 10).await? {
-            if work.sweep_scans.is_empty() {
+            let may_scan = work.sweep_scans.may_sweep();
+            // Small queues must not wait for a scan that takes hours.
+            let is_long = |scan: &Scan| scan.sums.partitions >= LONG_SCAN_PARTITIONS;
+            if work.sweep_scans.is_empty() || !may_scan || work.sweep_scans.in_progress.as_ref().is_some_and(is_long) {
                 let reached = self.sweep(&mut work, from, SWEEP_PARTITIONS_MAX).await?;
                 self.store.end_job_run("statistics", reached).await?;
             }
-            self.scan_queues(&mut work.sweep_scans, SWEEP_PARTITIONS_MAX).await?;
+            if may_scan {
+                self.scan_queues(&mut work.sweep_scans, SWEEP_PARTITIONS_MAX).await?;
+            }
         }
         let budget = work.changed_scans.take_budget();
         self.scan_queues(&mut work.changed_scans, budget).await?;
@@ -236,7 +251,7 @@ impl Statistics {
         done.queues += saved;
         work.changed.clear();
         work.known.clear();
-        work.changed_scans = Scans::default();
+        (work.changed_scans, work.sweep_scans) = Default::default();
         done.elapsed_ms = millis(started.elapsed());
         work.refreshed = Some((started, done));
         Ok(done)
@@ -322,7 +337,7 @@ impl Statistics {
         while partitions < partitions_max {
             let scan = scans.in_progress.take();
             let Some(queue) = scan.as_ref().map(|scan| scan.queue).or_else(|| scans.waiting.pop_front()) else { break };
-            let result = self.scan_page(queue, scan).await;
+            let result = self.scan_page(queue, scan, &mut scans.positions).await;
             if is_connection_error(&result) {
                 scans.add(std::iter::once(queue));
             }
@@ -336,7 +351,12 @@ impl Statistics {
 
     /// Adds one page of a queue's partitions to its totals, and saves the totals after the last page. Returns the
     /// number of partitions read, and the state to continue from if more remain.
-    async fn scan_page(&self, queue: QueueId, scan: Option<Scan>) -> BrokerResult<(i64, Option<Scan>)> {
+    async fn scan_page(
+        &self,
+        queue: QueueId,
+        scan: Option<Scan>,
+        positions: &mut i64,
+    ) -> BrokerResult<(i64, Option<Scan>)> {
         let mut scan = match scan {
             Some(scan) => scan,
             None => {
@@ -346,6 +366,7 @@ impl Statistics {
         };
         let page = self.store.sum_page(queue, scan.after.as_deref(), PAGE_PARTITIONS).await?;
         let partitions = page.sums.partitions;
+        *positions += partitions * page.groups;
         scan.sums.add(&page.sums);
         if page.last.is_some() && partitions == PAGE_PARTITIONS {
             scan.after = page.last;
@@ -366,6 +387,15 @@ fn is_connection_error<T>(done: &BrokerResult<T>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sweep_skips_updates_after_a_queue_with_many_groups() {
+        let skipped = |groups: i64| {
+            let mut scans = Scans { positions: SWEEP_PARTITIONS_MAX * groups, ..Scans::default() };
+            (0..100).take_while(|_| !scans.may_sweep()).count()
+        };
+        assert_eq!([1, 3, 30].map(skipped), [0, 0, 9]);
+    }
 
     #[test]
     fn a_long_scan_slows_down_only_while_its_queue_is_idle_and_no_other_waits() {

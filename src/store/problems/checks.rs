@@ -27,7 +27,8 @@ pub(super) use has_backlog;
 
 /// Takes the queues whose check is most overdue. A group costs as much as ten cursors. The large queues together get
 /// 2,000 cursors per second, which is about 1% of a core, and a fifth of that after ten minutes without a push. A queue
-/// whose turn would come less than every 20 minutes is too large: its cursors are not read.
+/// whose turn would come less than every 20 minutes is too large: its cursors are not read. A queue that is large only
+/// through its many groups is recognized by its postponed check.
 const TAKE_BACKLOGS: &str = concat!(
     "WITH backlogs AS MATERIALIZED (SELECT queue_id, partitions, pending, oldest_pending_at, last_write_at, check_at FROM queen.stats s WHERE ",
     has_backlog!(),
@@ -44,7 +45,9 @@ const TAKE_BACKLOGS: &str = concat!(
            sum(cursors) OVER (PARTITION BY is_large ORDER BY check_at NULLS FIRST, queue_id) - cursors AS before FROM due) d \
        WHERE before < $1 AND ($2 OR NOT is_large)), \
      postponed AS (UPDATE queen.stats s SET check_at = now() + make_interval(secs => CASE WHEN t.is_large \
-         THEN least(t.seconds * CASE WHEN t.last_write_at < now() - interval '10 minutes' THEN 5 ELSE 1 END, 3600) ELSE 0 END) \
+         THEN least(least(t.cursors / 2000 * ((SELECT count(*) FROM backlogs WHERE partitions > 5000 OR check_at > now()) \
+             + (t.partitions <= 5000)::int), 1200) \
+           * CASE WHEN t.last_write_at < now() - interval '10 minutes' THEN 5 ELSE 1 END, 3600) ELSE 0 END) \
        FROM taken t, LATERAL (SELECT ctid AS address FROM queen.stats WHERE queue_id = t.queue_id FOR NO KEY UPDATE SKIP LOCKED) l \
        WHERE s.ctid = l.address) \
      SELECT q.id, q.tenant, q.name, t.pending, t.is_large, t.is_too_large, \

@@ -61,6 +61,8 @@ pub struct Page {
     pub sums: Sums,
     /// The name of the page's last partition, or `None` if the page is empty.
     pub last: Option<String>,
+    /// The number of the queue's consumer groups, each of which has a position in every partition.
+    pub groups: i64,
 }
 
 /// The freshly computed statistics of one queue, to be saved in `queen.stats`.
@@ -143,7 +145,7 @@ impl Store {
     /// `after` is the last name of the previous page.
     pub async fn sum_page(&self, queue: QueueId, after: Option<&str>, limit: i64) -> StoreResult<Page> {
         let sql = sums_over!(
-            "SELECT ",
+            "SELECT (SELECT count(*) FROM queen.consumer_groups WHERE queue_id = $1) AS groups, ",
             concat!("FROM ", descending_page!("$1", "$2::text", "$3", "$4")),
             positions_in_queue!("$1"),
             ""

@@ -162,3 +162,23 @@ async fn one_purge_deletes_all_ended_leases_but_keeps_those_that_a_cursor_needs(
     assert_eq!(db.row_counts().await["suspect_leases"], 0);
     store.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_partitions_of_a_very_wide_queue_are_checked_less_often() {
+    let broker = TestBroker::start().await;
+    for queue in ["narrow", "wide"] {
+        broker.configure(queue, json!({ "retentionEnabled": true, "completedRetentionSeconds": 60 })).await;
+        broker.push_ids(queue, "p", ["m"]).await;
+        broker.pop(&Pop::queue(queue).group("stopped").all()).await;
+    }
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    let db = broker.stop_keeping_the_database().await;
+    db.age(30 * 86_400).await;
+    db.execute("UPDATE queen.stats SET partitions = 10000000 FROM queen.queues WHERE id = queue_id AND name = 'wide'")
+        .await;
+    let store = db.store().await;
+    assert_eq!(step(&db, &store, Aged::Segments, 100).await.relisted, 2);
+    store.close().await;
+    let hours = "SELECT round(date_part('epoch', oldest_at - now()) / 3600)::int FROM queen.log_age_lists WHERE kind = 0 ORDER BY queue_id";
+    assert_eq!(sqlx::query_scalar::<_, i32>(hours).fetch_all(&db.pool).await.unwrap(), [1, 10]);
+}

@@ -117,3 +117,25 @@ async fn a_backlog_in_ten_million_partitions_is_reported_from_the_statistics() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queues_with_many_groups_share_the_budget_for_checks() {
+    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
+    for queue in ["a", "b", "c"] {
+        broker.push_ids(queue, "p", ["m"]).await;
+        for group in 0..20 {
+            broker.pop(&one(queue).group(&format!("g{group}"))).await;
+        }
+    }
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    broker.db.execute("UPDATE queen.stats SET partitions = 4990").await;
+    let store = broker.db.store().await;
+    for _ in 0..3 {
+        assert_eq!(store.take_backlogs(true).await.unwrap().len(), 1);
+    }
+    // Each queue has 100,000 cursors, and all three share 2,000 per second.
+    let longest = "SELECT date_part('epoch', max(check_at - computed_at)) FROM queen.stats";
+    let seconds: f64 = sqlx::query_scalar(longest).fetch_one(&broker.db.pool).await.unwrap();
+    assert!(seconds >= 150.0, "{seconds}");
+    store.close().await;
+}

@@ -23,10 +23,11 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
   SELECT v.nth + 1, v.rows_left - expired.rows, v.bytes_left - expired.bytes, p.id, p.queue_id, p.tenant, p.seconds,
     p.low, expired.high, expired.segments, expired.messages, expired.first_at,
     -- A row that stays only because a group has not consumed it is checked at growing intervals, and at the latest when
-    -- another rule applies.
+    -- another rule applies. The longest interval keeps the checks of a very wide queue near 1% of a core.
     CASE WHEN kept.rule IS NULL AND kept.created_at < p.completed_before
       THEN now() - make_interval(secs => p.seconds) + least(
-        greatest((p.completed_before - kept.created_at) / 2, interval '10 seconds'), interval '1 hour',
+        greatest((p.completed_before - kept.created_at) / 2, interval '10 seconds'),
+        greatest(interval '1 hour', (SELECT s.partitions FROM queen.stats s WHERE s.queue_id = p.queue_id) * interval '3.6 milliseconds'),
         kept.created_at - p.aged_before, kept.created_at - p.waited_before)
       ELSE kept.created_at END,
     least(p.last_write_at, now())
