@@ -15,7 +15,8 @@ const CHANNEL: &str = "regent";
 /// The timeout for opening the listening connection.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// SQL for the array of payloads that [`Store::notifications_since`] returns.
+/// SQL for the array of payloads that [`Store::notifications_since`] returns. `IS TRUE` rules out the index on
+/// `said_at`, through which PostgreSQL would read the whole table once per sender.
 macro_rules! missed {
     () => {
         "ARRAY (SELECT w.payload FROM queen.brokers b \
@@ -23,7 +24,7 @@ macro_rules! missed {
          CROSS JOIN LATERAL ( \
            SELECT number, payload FROM queen.broker_words \
            WHERE broker_id = b.id AND number > coalesce(h.number, 0) \
-             AND said_at <= statement_timestamp() - make_interval(secs => $4) \
+             AND (said_at <= statement_timestamp() - make_interval(secs => $4)) IS TRUE \
            ORDER BY number LIMIT 1000) w \
          WHERE b.id <> $1 AND b.last_seen > clock_timestamp() - interval '5 seconds' ORDER BY b.id, w.number)"
     };

@@ -1,6 +1,7 @@
 //! Rows that are rewritten all the time: their uniqueness without unique indexes, and their cost beside an open transaction.
 
 mod names;
+mod notifications;
 mod old_versions;
 mod pruning;
 mod uniqueness;
