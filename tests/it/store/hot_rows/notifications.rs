@@ -5,9 +5,11 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::old_versions::{entries_read, own_database};
+use crate::harness::{Broker, Road};
 
 /// With these statistics, PostgreSQL would rather use the index by time than the one by sender.
 const BUSY_BROKERS: &str = "
+    TRUNCATE queen.brokers, queen.broker_words;
     INSERT INTO queen.brokers (id, name, last_seen)
     SELECT lpad(n::text, 32, '0')::uuid, 'other', now() + interval '1 hour' FROM generate_series(0, 3) n;
     INSERT INTO queen.broker_words (broker_id, number, payload, said_at)
@@ -18,6 +20,7 @@ const BUSY_BROKERS: &str = "
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn notifications_that_have_arrived_are_not_read_again() {
     let (_server, db) = own_database().await;
+    Broker::start(&db.url, Road::Fused).await.stop().await;
     db.execute(BUSY_BROKERS).await;
     let store = db.store().await;
     let received = [0, 1, 2, 3].map(|id| (Uuid::from_u128(id), 3_990));
