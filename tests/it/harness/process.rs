@@ -192,8 +192,9 @@ impl BrokerProcess {
 
     async fn healthy(&self) {
         let client = self.client();
-        // The database may first have to be created, recovered or migrated, on cores and a disk that all tests share.
-        eventually(Duration::from_secs(180), || client.is_healthy()).await;
+        // The embedded database must first be created or recovered, and synced to a disk that all tests share.
+        let seconds = if self.database.is_none() { 180 } else { 40 };
+        eventually(Duration::from_secs(seconds), || client.is_healthy()).await;
     }
 
     fn reap(&mut self) {
