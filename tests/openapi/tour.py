@@ -68,6 +68,21 @@ class Tour:
         self.call("POST", "traces", {**message, "traceNames": ["checkout"]}, 201)
         return message
 
+    def jobs(self) -> None:
+        """Lists a running and a retrying job, and then retries and dead-letters the failed one."""
+        jobs = "consumer-groups/billing/queues/mail/jobs"
+        self.call("POST", "configure", {"queue": "mail", "options": {"ordered": False}})
+        items = [{"queue": "mail", "partition": "eu", "transactionId": name, "payload": 1} for name in ("failed", "running")]
+        self.call("POST", "push", {"items": items}, 201)
+        failed = self.call("GET", "pop/queue/mail?consumerGroup=billing&subscriptionMode=all&batch=2&wait=true")["messages"][0]
+        self.call("POST", "ack", {**failed, "status": "failed", "error": "mailbox full", "delayMs": 600_000, "keepLease": True})
+        assert {job["state"] for job in self.call("GET", jobs)["jobs"]} == {"running", "retrying"}
+        self.call("GET", "resources/queues/mail/partitions/eu/messages/failed")
+        self.call("GET", "resources/queues/mail/partitions/eu/messages/none", status=404)
+        for action in ("retry", "dead-letter"):
+            assert self.call("POST", f"{jobs}/{action}", {"partition": "eu", "transactionId": "failed"})["jobs"] == 1
+        self.call("POST", f"{jobs}/retry", {"partition": "eu", "transactionId": "failed"}, 409)
+
     def state(self) -> None:
         """Uses keys, timers, locks and transactions."""
         put = {"op": "put", "ns": "shop", "key": "stock", "value": 3, "ttlSeconds": 86400}
@@ -199,6 +214,7 @@ def take(send: Send) -> dict[str, str]:
     tour = Tour(send)
     message = tour.messages()
     partition, transaction = message["partitionId"], message["transactionId"]
+    tour.jobs()
     tour.state()
     query = tour.streams()
     job, letter = tour.dead_letters(partition)
