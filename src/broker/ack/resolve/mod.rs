@@ -95,15 +95,17 @@ impl Settler {
 
     /// Applies a request's acks for one partition and lease, and calls `announce` immediately after the commit.
     ///
-    /// `in_doubt` means that an earlier attempt may already have committed these acks. A missing lease is then reported
-    /// as `FlushFailed` instead of `InvalidLease`.
+    /// `in_doubt` means that an earlier attempt may already have committed these acks. Any refusal is then reported as
+    /// `FlushFailed`, because the other errors mean that nothing was committed.
     pub async fn settle(&self, call: &Call, group: &ItemGroup, in_doubt: bool, announce: impl Fn(Change)) -> Settled {
         let ack = Ack { lease: group.lease, items: group.items(call).cloned().collect(), in_doubt };
         match self.apply(group.partition, &call.group_name, ack, &announce).await {
             Ok(decided) => {
                 Settled { group: Some(decided.row.group), results: self.results(call, group, decided).await }
             }
-            Err(Refused(id, error)) => Settled::refused(group, id, error),
+            Err(Refused(id, error)) => {
+                Settled::refused(group, id, if in_doubt { AckError::FlushFailed } else { error })
+            }
         }
     }
 
@@ -236,7 +238,7 @@ fn results_of(
     items.iter().map(result).collect()
 }
 
-/// Converts a database error to an ack error. Use it only if nothing can have been committed.
+/// Converts the error of a statement that has not committed to an ack error.
 fn error_of(error: &StoreError) -> AckError {
     match error.fence() {
         Some(fence) => AckError::Fenced(fence),

@@ -60,18 +60,18 @@ pub(super) struct Waiter {
 type Key = (PartitionId, Arc<str>, Option<u64>);
 pub(super) type WaitingAcks = DashMap<Key, Vec<Waiter>>;
 
-impl Ack {
-    fn failed(&self, group: Option<GroupId>, error: &StoreError) -> Refused {
-        // After a failed group commit, the cause is probably the same, so report the original failure.
-        Refused(group, if self.in_doubt && !error.is_connection() { AckError::FlushFailed } else { error_of(error) })
+impl Refused {
+    fn failed(group: Option<GroupId>, error: &StoreError) -> Refused {
+        Refused(group, error_of(error))
     }
+}
 
+impl Ack {
     /// Returns why the cursor does not admit this ack, if so.
     fn refusal(&self, row: &CursorRow) -> Option<AckError> {
         match self.lease {
             lease if row.admits(lease) => None,
             PresentedLease::Absent => Some(AckError::LeaseRequired),
-            _ if self.in_doubt => Some(AckError::FlushFailed),
             _ => Some(AckError::InvalidLease),
         }
     }
@@ -137,7 +137,7 @@ impl Settler {
             let read = match self.read(cursor).await {
                 Ok(Some(read)) => read,
                 Ok(None) => return waiters.iter().map(|_| Err(Refused(None, AckError::ConsumerNotFound))).collect(),
-                Err(error) => return waiters.iter().map(|waiter| Err(waiter.ack.failed(None, &error))).collect(),
+                Err(error) => return waiters.iter().map(|_| Err(Refused::failed(None, &error))).collect(),
             };
             if let Some(outcomes) = self.attempt(cursor, read, waiters, announce).await {
                 return outcomes;
@@ -180,9 +180,7 @@ impl Settler {
                 // The undecided acks would each wait for the same lock or connection in turn.
                 let failed = if error.is_timeout() || error.is_connection() { waiters.len() } else { outcomes.len() };
                 outcomes.truncate(first);
-                outcomes.extend(
-                    waiters[first..failed].iter().map(|waiter| Err(waiter.ack.failed(Some(guard.group), &error))),
-                );
+                outcomes.extend((first..failed).map(|_| Err(Refused::failed(Some(guard.group), &error))));
             }
         }
         Some(outcomes)
@@ -206,7 +204,7 @@ impl Settler {
                 outcomes.push(Err(Refused(Some(group), error)));
                 continue;
             }
-            let outcome = self.decide_one(partition, &read, ack).await.map_err(|error| ack.failed(None, &error));
+            let outcome = self.decide_one(partition, &read, ack).await.map_err(|error| Refused::failed(None, &error));
             let effect = outcome.as_ref().map_or(Effect::Nothing, |decided| decided.effect);
             // A dead letter that cannot be stored must not fail the acks before it.
             if effect.dead_letter().is_some() && outcomes.iter().any(has_effect) {
