@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{AckResult, Cut, PATIENCE, Pop, Popped, Proxy, Road, TestBroker, eventually, numbered};
+use super::hanging_commits::{hold_commits, prepare_to_hold_cursor_commits};
+use crate::harness::{AckResult, Cut, PATIENCE, Pop, Popped, Road, TestBroker, eventually, numbered};
 
 const FLUSH_FAILED: &str = "ack flush failed; lease will expire and redeliver";
 
@@ -18,27 +19,34 @@ fn bytes_of(popped: &Popped) -> Vec<u8> {
     uuid::Uuid::parse_str(&popped.lease_id).unwrap().as_bytes().to_vec()
 }
 
-/// The answer is the truth: success is committed; anything else names a known failure.
-async fn judge(broker: &TestBroker, results: &[AckResult], goal: i64) -> bool {
-    let committed = broker.db.cursor("q", "p", "g").await.committed == goal;
+/// Checks that a success has moved the cursor to `goal`, and that a failure is a known one. Only `ack flush failed` may
+/// be reported for an ack that has committed.
+async fn judge(broker: &TestBroker, partition: &str, results: &[AckResult], goal: i64) {
+    let committed = broker.db.cursor("q", partition, "g").await.committed == goal;
     for result in results {
         assert!(!result.success || committed, "success without a commit: {results:?}");
         if !result.success {
             let error = result.error.as_deref().unwrap_or_default();
-            assert!(error == FLUSH_FAILED || error == "pool" || error.contains("connection"), "{results:?}");
+            assert!(error == FLUSH_FAILED || error == "pool" && !committed, "{results:?}");
         }
     }
-    committed
 }
 
-/// Whatever happened: the messages are finished, or they come back and can be finished.
-async fn finish(broker: &TestBroker, committed: bool) {
-    broker.db.expire_leases().await;
-    let again = broker.pop(&Pop::partition("q", "p").group("g")).await;
-    assert_eq!(again.is_empty(), committed, "{again:?}");
-    let results = broker.ack("g", again.items("completed")).await;
-    assert!(results.iter().all(|r| r.success), "the broker has healed: {results:?}");
-    assert_eq!(broker.db.cursor("q", "p", "g").await.committed, 2);
+/// Consumes until the cursor is at `goal`, and returns the number of redeliveries. An ack that reported
+/// `ack flush failed` can commit at any later time, so an unmoved cursor does not mean that its messages come back.
+async fn finish(broker: &TestBroker, partition: &str, goal: i64) -> usize {
+    let mut redelivered = 0;
+    eventually(PATIENCE, async || {
+        let committed = broker.db.cursor("q", partition, "g").await.committed == goal;
+        broker.db.expire_leases().await;
+        let again = broker.pop(&Pop::partition("q", partition).group("g")).await;
+        assert!(!committed || again.is_empty(), "redelivered after the commit: {again:?}");
+        redelivered += again.messages.len();
+        broker.ack("g", again.items("completed")).await;
+        committed
+    })
+    .await;
+    redelivered
 }
 
 /// The commit never reached the database: nothing is committed by it, and no success is told for nothing.
@@ -48,8 +56,8 @@ async fn cut_before(road: Road) {
     proxy.arm(Cut::Before, &bytes_of(&popped));
     let results = broker.ack("g", popped.items("completed")).await;
     assert!(!proxy.is_armed(), "the ack met the cut");
-    let committed = judge(&broker, &results, 2).await;
-    finish(&broker, committed).await;
+    judge(&broker, "p", &results, 2).await;
+    finish(&broker, "p", 2).await;
 }
 
 /// The database carried it out and the answer was lost: the outcome is looked up, or told as failed.
@@ -59,8 +67,8 @@ async fn cut_after(road: Road) {
     proxy.arm(Cut::After, &bytes_of(&popped));
     let results = broker.ack("g", popped.items("completed")).await;
     assert!(!proxy.is_armed(), "the ack met the cut");
-    let committed = judge(&broker, &results, 2).await;
-    finish(&broker, committed).await;
+    judge(&broker, "p", &results, 2).await;
+    finish(&broker, "p", 2).await;
 }
 
 /// The same around the COMMIT of a transaction, as a dead-lettering ack needs one: the row, the cursor and the release
@@ -70,11 +78,13 @@ async fn cut_commit(road: Road, cut: Cut) {
     let popped = leased(&broker).await;
     proxy.arm(cut, b"COMMIT");
     let results = broker.ack("g", vec![popped.messages[2].item("dlq")]).await;
-    let filed = broker.db.dead_letters().await.len();
-    let committed = judge(&broker, &results, 2).await;
-    assert_eq!(filed == 1, committed, "one transaction: {results:?}");
+    judge(&broker, "p", &results, 2).await;
+    // One statement reads both, because the ack may commit between two.
+    let both = "SELECT (SELECT count(*) FROM queen.dead_letters), committed FROM queen.log_consumers";
+    let (filed, committed): (i64, i64) = sqlx::query_as(both).fetch_one(&broker.db.pool).await.unwrap();
+    assert_eq!(filed == 1, committed == 2, "one transaction: {results:?}");
     assert_eq!(results[0].dlq, results[0].success, "{results:?}");
-    finish(&broker, committed).await;
+    finish(&broker, "p", 2).await;
     assert!(broker.db.dead_letters().await.len() <= 1);
 }
 
@@ -90,23 +100,11 @@ async fn neighbours(road: Road) {
     let acks = batches.iter().map(|popped| broker.ack("g", popped.items("completed")));
     let answers = futures_util::future::join_all(acks).await;
     for (n, results) in answers.iter().enumerate() {
-        let committed = broker.db.cursor("q", &format!("n{n}"), "g").await.committed == 0;
-        assert_eq!(results[0].success, committed, "n{n}: {results:?}");
+        judge(&broker, &format!("n{n}"), results, 0).await;
     }
-    // After it, everything that was not finished can be.
-    broker.db.expire_leases().await;
-    eventually(PATIENCE, async || {
-        for n in 0..12 {
-            let popped = broker.pop(&Pop::partition("q", &format!("n{n}")).group("g")).await;
-            broker.ack("g", popped.items("completed")).await;
-        }
-        let left: i64 = sqlx::query_scalar("SELECT count(*) FROM queen.log_consumers WHERE committed < 0")
-            .fetch_one(&broker.db.pool)
-            .await
-            .unwrap();
-        left == 0
-    })
-    .await;
+    for n in 0..12 {
+        finish(&broker, &format!("n{n}"), 0).await;
+    }
 }
 
 /// A row that somebody holds locked fails by itself, in bounded time, and the acks beside it are answered.
@@ -133,11 +131,11 @@ async fn locked_row(road: Road) {
         assert_eq!(results[0].success, n != 3, "n{n}: {results:?}");
     }
     assert!(answers[3][0].error.is_some());
-    holder.rollback().await.unwrap();
-    assert_eq!(broker.db.cursor("q", "n3", "g").await.committed, -1);
-    broker.db.expire_leases().await;
-    let again = broker.pop(&Pop::partition("q", "n3").group("g")).await;
-    assert!(broker.ack("g", again.items("completed")).await[0].success);
+    // The lease expires with the lock, so that an abandoned statement of the ack cannot commit afterwards.
+    let expire = "UPDATE queen.log_consumers SET lease_expires_at = now() WHERE committed < 0";
+    sqlx::query(expire).execute(&mut *holder).await.unwrap();
+    holder.commit().await.unwrap();
+    assert!(finish(&broker, "n3", 0).await > 0);
 }
 
 macro_rules! on_roads {
@@ -182,16 +180,32 @@ async fn answers_stay_true_over_many_cuts() {
         assert_eq!(popped.ids(), [format!("m{round}")]);
         proxy.arm(if round % 2 == 0 { Cut::Before } else { Cut::After }, &bytes_of(&popped));
         let results = broker.ack("g", popped.items("completed")).await;
-        if !judge(&broker, &results, round).await {
-            finish_one(&broker, &proxy).await;
-        }
-        assert_eq!(broker.db.cursor("q", "p", "g").await.committed, round);
+        assert!(!proxy.is_armed(), "the ack met the cut");
+        judge(&broker, "p", &results, round).await;
+        finish(&broker, "p", round).await;
     }
 }
 
-async fn finish_one(broker: &TestBroker, proxy: &Proxy) {
-    assert!(!proxy.is_armed());
-    broker.db.expire_leases().await;
-    let again = broker.pop(&Pop::partition("q", "p").group("g")).await;
-    assert!(broker.ack("g", again.items("completed")).await[0].success);
+/// A stalled disk can delay a commit until after the ack has failed and its cursor has been read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_ack_that_commits_while_its_lease_expires_is_not_redelivered() {
+    let broker = TestBroker::impatient(Road::Fused).await;
+    let popped = leased(&broker).await;
+    prepare_to_hold_cursor_commits(&broker.db).await;
+    let mut holder = hold_commits(&broker.db).await.unwrap();
+    let results = broker.ack("g", popped.items("completed")).await;
+    assert_eq!(results[0].error.as_deref(), Some(FLUSH_FAILED));
+    assert_eq!(broker.db.cursor("q", "p", "g").await.committed, -1);
+    let (redelivered, ()) = tokio::join!(finish(&broker, "p", 2), async {
+        // The holder and `finish` use both connections of the test's pool.
+        let expiry_waits = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
+                              AND wait_event_type = 'Lock' AND query LIKE '%lease_expires_at = now() - interval%')";
+        eventually(PATIENCE, async || {
+            sqlx::query("SELECT pg_stat_clear_snapshot()").execute(&mut *holder).await.unwrap();
+            sqlx::query_scalar(expiry_waits).fetch_one(&mut *holder).await.unwrap()
+        })
+        .await;
+        holder.rollback().await.unwrap();
+    });
+    assert_eq!(redelivered, 0);
 }

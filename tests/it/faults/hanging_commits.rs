@@ -17,6 +17,16 @@ pub async fn prepare_to_hold_commits(db: &Database) {
     .await;
 }
 
+/// Like [`prepare_to_hold_commits`], and also for commits that change a cursor.
+pub(super) async fn prepare_to_hold_cursor_commits(db: &Database) {
+    prepare_to_hold_commits(db).await;
+    db.execute(
+        "CREATE CONSTRAINT TRIGGER hang AFTER UPDATE ON queen.log_consumers DEFERRABLE INITIALLY DEFERRED
+           FOR EACH ROW EXECUTE FUNCTION hang()",
+    )
+    .await;
+}
+
 /// Every commit of messages hangs until the returned transaction ends, and then succeeds, even if its client has disconnected.
 pub async fn hold_commits(db: &Database) -> sqlx::Result<Transaction<'static, Postgres>> {
     let mut holder = db.pool.begin().await?;
@@ -164,12 +174,7 @@ async fn options_of_a_late_commit_replace_those_cached_meanwhile() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ack_that_commits_late_frees_its_partition() {
     let db = Database::migrated().await;
-    prepare_to_hold_commits(&db).await;
-    db.execute(
-        "CREATE CONSTRAINT TRIGGER hang AFTER UPDATE ON queen.log_consumers DEFERRABLE INITIALLY DEFERRED
-           FOR EACH ROW EXECUTE FUNCTION hang()",
-    )
-    .await;
+    prepare_to_hold_cursor_commits(&db).await;
     let process = BrokerProcess::on_with(&db.url, &[("REGENT_STATEMENT_TIMEOUT_MS", "1000")]).await;
     let (client, pop) = (process.client(), Pop::queue("q").group("g").all().batch(1).lease(600));
     client.push_ids("q", "p", ["first", "second"]).await;

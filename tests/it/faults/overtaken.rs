@@ -22,7 +22,6 @@ async fn an_ack_whose_answer_was_lost_frees_the_rest_of_its_partition() {
     proxy.arm(Cut::After, uuid::Uuid::parse_str(&popped.lease_id).unwrap().as_bytes());
     broker.ack("g", popped.items("completed")).await;
     assert!(!proxy.is_armed(), "the ack met the cut");
-    assert_eq!(broker.db.cursor("q", "p", "g").await.committed, 0);
     let next = eventually_some(PATIENCE, async || Some(broker.pop(&any()).await).filter(|next| !next.is_empty())).await;
     assert_eq!(next.ids(), ["second"]);
 }

@@ -53,7 +53,8 @@ async fn an_auto_ack_pop_delivers_at_most_once() {
         }
         // The server may still hold the row for the transaction that lost its client: a waiting pop looks again.
         let next = broker.pop(&pop.clone().wait_ms(5_000)).await;
-        assert_eq!(next.ids(), [format!("m{}", committed + 1)], "{cut:?}");
+        // The ack of a failed pop can still commit after the cursor was read.
+        assert!(next.ids() == ["m2"] || committed == 0 && next.ids() == ["m1"], "{cut:?}: {committed}, {next:?}");
     }
 }
 

@@ -16,11 +16,11 @@ async fn cut(window: i32, at: Cut, bytes: &[u8]) {
     let body = reply.json();
     let letters = listed(&broker, "").await.len();
     let copies = stored(&broker, "q", "p").await.iter().filter(|(id, _)| id.starts_with("dlq:")).count();
-    assert_eq!(letters + copies, 1, "neither lost nor doubled: {body}");
     match (reply.status, &body["dlqRowRemoved"]) {
-        (200, removed) => assert_eq!((removed.as_bool(), copies), (Some(true), 1), "{body}"),
+        (200, removed) => assert_eq!((removed.as_bool(), letters, copies), (Some(true), 0, 1), "{body}"),
+        // The outcome is unknown, so the replay may have committed between the two reads.
         (500, removed) if removed.is_null() => assert!(reply.text.contains(r#""dlqRowRemoved":null"#), "{body}"),
-        (500 | 503, _) => assert_eq!(letters, 1, "{body}"),
+        (500 | 503, _) => assert_eq!((letters, copies), (1, 0), "{body}"),
         other => panic!("{other:?}"),
     }
     // Whatever was answered, asking again ends in one message.
