@@ -106,6 +106,7 @@ async fn an_outage_while_a_lost_commit_is_looked_up_is_reported_as_a_failed_flus
             let network = harness::Proxy::to(&db).await;
             let (proxy, url) = Proxy::before(&network.url).await;
             let stand = Stand { broker: Broker::start_impatient(&url, road).await, proxy, db };
+            stand.broker.wait_until_booted().await;
             let popped = stand.leased().await;
             stand.proxy.next(&[Cut::BeforeAnswer]);
             // A part of the statement with which the slow path reads the cursor.

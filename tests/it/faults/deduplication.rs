@@ -21,6 +21,7 @@ async fn a_window_whose_read_broke_is_read_again() {
     for cut in [Cut::Before, Cut::After] {
         let proxy = Proxy::to(&broker.db).await;
         let other = Broker::start_impatient(&proxy.url, Road::Fused).await;
+        other.wait_until_booted().await;
         proxy.arm(cut, b"t.base_offset >= u.from_offset");
         let told = eventually_some(PATIENCE, async || {
             let told = other.push(item("m")).await.remove(0);

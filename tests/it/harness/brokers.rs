@@ -84,7 +84,7 @@ impl Broker {
     }
 
     /// Waits for the boot, which continues in the background if its first attempt has timed out.
-    async fn wait_until_booted(&self) {
+    pub async fn wait_until_booted(&self) {
         let app = self.app.as_ref().unwrap();
         let deadline = Instant::now() + 6 * PATIENCE;
         while app.broker().is_none() {

@@ -52,6 +52,7 @@ async fn pushes_pass_the_documented_haproxy_during_a_database_outage() {
         Broker::start_impatient(&proxy.url, Road::Fused).await,
         Broker::start_impatient(&proxy.url, Road::Fused).await,
     );
+    tokio::join!(first.wait_until_booted(), second.wait_until_booted());
     let folder = tempfile::tempdir().unwrap();
     let (_haproxy, balanced) = haproxy(folder.path(), [first.address, second.address]);
     eventually(PATIENCE, async || status(&balanced, "/status").await == Some(200)).await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -77,15 +77,17 @@ async fn parked_consumers_are_served_in_turn_on_both_brokers() {
     let a = TestBroker::start().await;
     let b = a.another().await;
     settle(&b).await;
-    let stop = Arc::new(AtomicBool::new(false));
+    let served = Arc::new(AtomicUsize::new(0));
     let consumers: Vec<_> = (0..8)
         .map(|n| {
             let client: Client = if n % 2 == 0 { (*a).clone() } else { (*b).clone() };
-            let stop = stop.clone();
+            let served = served.clone();
             tokio::spawn(async move {
                 let mut count = 0;
-                while !stop.load(Ordering::SeqCst) {
-                    count += client.pop(&Pop::queue("q").batch(1).auto_ack().wait_ms(1_000)).await.messages.len();
+                while served.load(Ordering::SeqCst) < MESSAGES {
+                    let popped = client.pop(&Pop::queue("q").batch(1).auto_ack().wait_ms(1_000)).await;
+                    served.fetch_add(popped.messages.len(), Ordering::SeqCst);
+                    count += popped.messages.len();
                 }
                 count
             })
@@ -97,8 +99,7 @@ async fn parked_consumers_are_served_in_turn_on_both_brokers() {
         tokio::join!(a.push(item("a")), b.push(item("b")));
         between_attempts().await;
     }
-    settle(&a).await;
-    stop.store(true, Ordering::SeqCst);
+    crate::harness::eventually(Duration::from_secs(10), async || served.load(Ordering::SeqCst) >= MESSAGES).await;
     let counts: Vec<usize> = join_all(consumers).await.into_iter().map(Result::unwrap).collect();
     println!("served {counts:?}");
     assert_eq!(counts.iter().sum::<usize>(), MESSAGES);

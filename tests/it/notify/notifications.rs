@@ -1,13 +1,15 @@
 //! Notifications that are lost, one or all, for a while or for ever.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{BOUND, metric, pair, park, settle};
-use crate::harness::{Broker, PATIENCE, Pop, Road, TestBroker, comes_true, eventually, numbered};
+use crate::harness::{Broker, PATIENCE, Pop, Popped, Road, TestBroker, comes_true, eventually, numbered};
 
 /// After a lost notification, every kind of long poll still receives its message within seconds, and a metric counts
 /// the loss.
@@ -186,9 +188,19 @@ async fn a_walk_that_fails_is_made_again() {
     let a = TestBroker::start().await;
     let proxy = crate::harness::Proxy::to(&a.db).await;
     let b = Broker::start_impatient(&proxy.url, Road::Fused).await;
+    b.wait_until_booted().await;
     a.push_ids("q", "p", ["old"]).await;
     eventually(PATIENCE, async || !b.pop(&Pop::queue("q").auto_ack()).await.is_empty()).await;
-    let parked = park(&b, Pop::queue("q").auto_ack());
+    // If the broker learns of the message without the failing scan, the claim times out on the lock too, and the consumer retries.
+    let consumer = b.clone();
+    let parked = tokio::spawn(async move {
+        loop {
+            let reply = consumer.pop_reply(&Pop::queue("q").auto_ack().wait_ms(25_000)).await;
+            if reply.status != 503 {
+                return reply.expect(200).decode::<Popped>();
+            }
+        }
+    });
     settle(&b).await;
     // Nothing that is said is kept either.
     a.db.execute("CREATE FUNCTION queen.nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'").await;
@@ -209,7 +221,7 @@ async fn a_walk_that_fails_is_made_again() {
     // This outlasts the timeout. The pop may end early only with the message, which a scan can find just before the lock.
     comes_true(Duration::from_secs(4), async || parked.is_finished()).await;
     holder.rollback().await.unwrap();
-    let (popped, _) = tokio::time::timeout(BOUND, parked).await.expect("in time").unwrap();
+    let popped = tokio::time::timeout(BOUND, parked).await.expect("in time").unwrap();
     assert_eq!(popped.ids(), ["new"]);
 }
 
@@ -294,10 +306,11 @@ async fn three_brokers_on_lossy_wires_deliver_everything_in_time() {
     }
     wires.iter().for_each(|wire| wire.swallow(50));
     let messages = 60;
+    let delivered = Arc::new(AtomicUsize::new(0));
     let consumers = (0..2).flat_map(|group| (0..3).map(move |at| (group, at)));
     let consumers: Vec<_> = consumers
         .map(|(group, at)| {
-            let client = (*brokers[at]).clone();
+            let (client, delivered) = ((*brokers[at]).clone(), delivered.clone());
             tokio::spawn(async move {
                 let mut seen = Vec::new();
                 loop {
@@ -313,6 +326,7 @@ async fn three_brokers_on_lossy_wires_deliver_everything_in_time() {
                     if rest.is_empty() {
                         return (group, seen);
                     }
+                    delivered.fetch_add(rest.len(), Ordering::SeqCst);
                     seen.extend(rest.into_iter().map(|id| (id, now)));
                     if !end.is_empty() {
                         return (group, seen);
@@ -330,7 +344,8 @@ async fn three_brokers_on_lossy_wires_deliver_everything_in_time() {
             crate::harness::between_attempts().await;
         }
     }
-    settle(&a).await;
+    // A consumer stops at its first end marker, which could otherwise overtake a message whose notification was lost.
+    eventually(2 * BOUND, async || delivered.load(Ordering::SeqCst) >= 2 * messages).await;
     let mut seen = [BTreeSet::new(), BTreeSet::new()];
     let mut slowest = Duration::ZERO;
     wires.iter().for_each(|wire| wire.swallow(0));

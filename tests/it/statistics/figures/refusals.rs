@@ -101,7 +101,7 @@ async fn who_waits_for_what_is_shown() {
         ("QUEEN_ACK_FUSION_SHARDS", "1"),
         ("REGENT_ACK_FUSION_QUEUE_MAX", "1"),
         ("REGENT_ACK_FUSION_ROWS_MAX", "1"),
-        ("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "1000"),
+        ("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "4000"),
     ])
     .await;
     let client = &stand.client;
@@ -147,7 +147,7 @@ async fn who_waits_for_what_is_shown() {
     ];
     shows(client, &done).await;
 
-    // More than there are connections; whoever gets none is refused after a second.
+    // More than there are connections; whoever gets none is refused after four seconds.
     let mut lock = stand.db.pool.begin().await.unwrap();
     sqlx::query("LOCK TABLE queen.queues IN EXCLUSIVE MODE").execute(&mut *lock).await.unwrap();
     let configuring: Vec<_> = (0..POOLS.0 + 4)
