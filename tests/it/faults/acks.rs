@@ -71,13 +71,15 @@ async fn cut_after(road: Road) {
     finish(&broker, "p", 2).await;
 }
 
-/// The same around the COMMIT of a transaction, as a dead-lettering ack needs one: the row, the cursor and the release
-/// are one.
+/// The connection breaks at the statement that saves a dead letter. The dead letter and the cursor commit together.
 async fn cut_commit(road: Road, cut: Cut) {
     let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
     let popped = leased(&broker).await;
-    proxy.arm(cut, b"COMMIT");
-    let results = broker.ack("g", vec![popped.messages[2].item("dlq")]).await;
+    let mut item = popped.messages[2].item("dlq");
+    item["error"] = "cut here".into();
+    proxy.arm(cut, b"cut here");
+    let results = broker.ack("g", vec![item]).await;
+    assert!(!proxy.is_armed(), "the ack met the cut");
     judge(&broker, "p", &results, 2).await;
     // One statement reads both, because the ack may commit between two.
     let both = "SELECT (SELECT count(*) FROM queen.dead_letters), committed FROM queen.log_consumers";
@@ -99,8 +101,10 @@ async fn neighbours(road: Road) {
     proxy.arm(Cut::Before, &bytes_of(&batches[5]));
     let acks = batches.iter().map(|popped| broker.ack("g", popped.items("completed")));
     let answers = futures_util::future::join_all(acks).await;
+    assert!(!proxy.is_armed(), "an ack met the cut");
     for (n, results) in answers.iter().enumerate() {
         judge(&broker, &format!("n{n}"), results, 0).await;
+        assert!(results[0].success || n == 5 || road != Road::RegistryOnly, "n{n} shared no statement: {results:?}");
     }
     for n in 0..12 {
         finish(&broker, &format!("n{n}"), 0).await;

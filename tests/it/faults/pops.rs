@@ -15,9 +15,11 @@ async fn a_lost_claim_is_an_error_and_redelivers() {
         let pop = Pop::queue("q").group("g").all().lease(1);
         let warm = broker.pop(&pop).await;
         broker.ack("g", warm.items("retry")).await;
-        proxy.arm(cut, b"COMMIT");
-        // A claim in one statement has no COMMIT of its own; then nothing is cut and this is a plain pop.
+        // The claim sends a lease id, which ends like the id of its partition.
+        let partition: uuid::Uuid = warm.messages[0].partition_id.parse().unwrap();
+        proxy.arm(cut, &partition.as_bytes()[9..]);
         let reply = broker.pop_reply(&pop).await;
+        assert!(!proxy.is_armed(), "the pop met the cut");
         assert!(matches!(reply.status, 200 | 500 | 503), "{cut:?}: {} {}", reply.status, reply.text);
         if reply.status != 200 {
             let text = reply.json()["error"].as_str().unwrap_or_default().to_owned();
@@ -85,7 +87,7 @@ async fn an_outage_leaves_no_lease_that_nobody_has() {
 async fn a_first_contact_that_fails_costs_no_other_pop_its_lease() {
     let broker = TestBroker::tuned(Road::Fused, |config| {
         config.pop.pop_workers = 1;
-        config.postgres.statement_timeout_ms = 1_500;
+        config.postgres.statement_timeout_ms = 5_000;
     })
     .await;
     for queue in ["known", "other", "new"] {
