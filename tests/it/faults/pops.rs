@@ -13,8 +13,8 @@ async fn a_lost_claim_is_an_error_and_redelivers() {
         let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
         broker.push_ids("q", "p", numbered("m", 0..3)).await;
         let pop = Pop::queue("q").group("g").all().lease(1);
-        let warm = broker.pop(&pop).await;
-        broker.ack("g", warm.items("retry")).await;
+        let warm = broker.pop(&Pop::queue("q").group("g").all().lease(300)).await;
+        assert!(broker.ack("g", warm.items("retry")).await.iter().all(|result| result.success));
         // The claim sends a lease id, which ends like the id of its partition.
         let partition: uuid::Uuid = warm.messages[0].partition_id.parse().unwrap();
         proxy.arm(cut, &partition.as_bytes()[9..]);

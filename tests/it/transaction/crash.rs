@@ -106,9 +106,12 @@ async fn a_killed_broker_leaves_whole_bundles() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_database_leaves_whole_bundles() {
     killed_in_the_middle(async |process| {
+        let killed = process.postmaster();
         process.kill_postgres();
         let client = process.client();
-        eventually(Duration::from_secs(40), || client.is_healthy()).await;
+        // A backend of the killed server can still pass the first health check.
+        let has_restarted = || process.postmaster().is_some_and(|now| Some(now) != killed);
+        eventually(Duration::from_secs(40), async || has_restarted() && client.is_healthy().await).await;
     })
     .await;
 }
