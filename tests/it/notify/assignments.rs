@@ -39,21 +39,8 @@ async fn a_message_that_is_assigned_to_a_frozen_broker_reaches_another_consumer(
     assert_eq!([polled.ids(), awaited.ids()], [["polled"], ["awaited"]]);
 }
 
-/// The brokers' counts of waiting workers are hints. If one broker stalls, the other may take its share.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlog_is_divided_among_the_waiting_workers_of_all_brokers() {
-    let mut uneven = Vec::new();
-    for _ in 0..3 {
-        let sizes = batch_sizes_of_twenty_workers().await;
-        if sizes.iter().all(|size| (1..=30).contains(size)) {
-            return;
-        }
-        uneven.push(sizes);
-    }
-    panic!("{uneven:?}");
-}
-
-async fn batch_sizes_of_twenty_workers() -> Vec<usize> {
     let a = TestBroker::start().await;
     let b = a.another().await;
     a.configure("q", json!({ "ordered": false })).await;
@@ -64,7 +51,8 @@ async fn batch_sizes_of_twenty_workers() -> Vec<usize> {
     wait_for_report_of(&a.db, 11).await;
     settle(&a).await;
     a.push_ids("q", "p", numbered("m", 0..200)).await;
-    join_all(workers).await.into_iter().map(|got| got.unwrap().0.messages.len()).collect()
+    let sizes: Vec<usize> = join_all(workers).await.into_iter().map(|got| got.unwrap().0.messages.len()).collect();
+    assert!(sizes.iter().all(|size| (1..=30).contains(size)), "{sizes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -42,41 +42,28 @@ async fn cursors_written_by_a_push(db: &Database) -> i64 {
     sqlx::query_scalar(sql).fetch_one(&db.pool).await.unwrap()
 }
 
-/// Runs a scenario up to three times. A broker invalidates its cached queues shortly after it starts to listen, and a
-/// pop that was parked before then is served by an ordinary claim.
-async fn until_handed_over(scenario: impl AsyncFn() -> bool) {
-    for _ in 0..3 {
-        if scenario().await {
-            return;
-        }
-    }
-    panic!("the push never tried to lease its messages");
-}
-
 fn deliveries(popped: &Popped) -> Vec<(&str, i64)> {
     popped.messages.iter().map(|message| (message.transaction_id.as_str(), message.delivery_attempt)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_transaction_stores_and_leases_unless_guarded_writes_are_off() {
-    let hands_over = async |is_guarded: bool| {
+    for is_guarded in [true, false] {
         let db = Database::migrated().await;
         let broker = Broker::tuned(&db.url, |config| config.push.guarded_writes = is_guarded).await;
+        // The broker invalidates its cached queues when it starts to listen, which would prevent the hand-over.
         db.listened_to().await;
         prepare(&broker).await;
         let waiting = park(&broker, long_poll(pop().batch(2))).await;
         broker.push_ids("q", "p", ["a", "b", "c"]).await;
         let popped = waiting.await.unwrap();
         assert_eq!((popped.partition.as_str(), deliveries(&popped)), ("p", vec![("a", 1), ("b", 1)]));
-        let is_handed_over = cursors_written_by_a_push(&db).await == 1;
+        assert_eq!(cursors_written_by_a_push(&db).await, i64::from(is_guarded));
         assert!(broker.pop(&pop()).await.is_empty(), "the partition is leased");
 
         assert!(broker.ack("g", popped.items("completed")).await.iter().all(|result| result.success));
         assert_eq!(broker.pop(&pop()).await.ids(), ["c"]);
-        is_handed_over
-    };
-    until_handed_over(async || hands_over(true).await).await;
-    assert!(!hands_over(false).await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,16 +129,12 @@ async fn a_locked_cursor_does_not_hold_up_the_push() {
     assert_eq!(deliveries(&waiting.await.unwrap()), [("m", 1)]);
 }
 
+/// The trigger simulates a lock that is taken after the statement has found the cursor unlocked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_is_repeated_without_the_lease_if_it_waits_for_the_cursor() {
-    until_handed_over(push_while_the_cursor_update_blocks).await;
-}
-
-/// Returns whether the push tried to lease its message. The trigger simulates a lock that is taken after the statement
-/// has found the cursor unlocked.
-async fn push_while_the_cursor_update_blocks() -> bool {
     let db = Database::migrated().await;
     let broker = Broker::start(&db.url, Road::Fused).await;
+    // The broker invalidates its cached queues when it starts to listen, which would prevent the hand-over.
     db.listened_to().await;
     prepare(&broker).await;
     let waiting = park(&broker, long_poll(pop())).await;
@@ -168,10 +151,8 @@ async fn push_while_the_cursor_update_blocks() -> bool {
     assert_eq!(broker.push_ids("q", "p", ["m"]).await[0].status, "queued");
     assert_eq!(deliveries(&waiting.await.unwrap()), [("m", 1)]);
     let sql = "SELECT is_called, (SELECT count(*) FROM queen.log_segments) FROM public.waits";
-    let (has_waited, segments): (bool, i64) = sqlx::query_as(sql).fetch_one(&db.pool).await.unwrap();
-    assert_eq!(segments, 2);
+    assert_eq!(sqlx::query_as::<_, (bool, i64)>(sql).fetch_one(&db.pool).await.unwrap(), (true, 2));
     holder.rollback().await.unwrap();
-    has_waited
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
