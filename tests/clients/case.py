@@ -123,6 +123,7 @@ class Case:
 
     def spawn(self, command, stdin=""):
         variables = {**os.environ, "REGENT_URL": self.site.first.url, "REGENT_TOKEN": jwt("read-write"), "PYTHONUNBUFFERED": "1"}
+        variables["DATABASE_URL"] = self.site.database
         # All processes append to one file, which puts their events in order.
         with (self.folder / "out").open("a") as stdout, (self.folder / "err").open("a") as stderr:
             process = subprocess.Popen(command, cwd=self.folder, env=variables, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr)
