@@ -90,7 +90,8 @@ async fn cut_commit(road: Road, cut: Cut) {
     assert!(broker.db.dead_letters().await.len() <= 1);
 }
 
-/// One bad connection touches no other ack of the same moment for longer than itself.
+/// Acks sent beside one whose connection breaks may fail with it, but report no false outcome, and their partitions
+/// can be consumed afterwards.
 async fn neighbours(road: Road) {
     let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
     let mut batches = Vec::new();
@@ -172,7 +173,7 @@ on_roads! {
     a_commit_whose_answer_was_lost => cut_after;
     a_dead_letter_before_its_commit => |road| cut_commit(road, Cut::Before);
     a_dead_letter_whose_answer_was_lost => |road| cut_commit(road, Cut::After);
-    a_broken_connection_spares_the_others => neighbours;
+    acks_beside_a_broken_connection_report_their_outcome => neighbours;
     a_locked_row_fails_alone => locked_row;
 }
 

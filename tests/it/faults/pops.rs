@@ -20,11 +20,9 @@ async fn a_lost_claim_is_an_error_and_redelivers() {
         proxy.arm(cut, &partition.as_bytes()[9..]);
         let reply = broker.pop_reply(&pop).await;
         assert!(!proxy.is_armed(), "the pop met the cut");
-        assert!(matches!(reply.status, 200 | 500 | 503), "{cut:?}: {} {}", reply.status, reply.text);
-        if reply.status != 200 {
-            let text = reply.json()["error"].as_str().unwrap_or_default().to_owned();
-            assert!(text.contains("connection"), "a consume loop must survive it: {text}");
-        }
+        assert!(matches!(reply.status, 500 | 503), "{cut:?}: {} {}", reply.status, reply.text);
+        let text = reply.json()["error"].as_str().unwrap_or_default().to_owned();
+        assert!(text.contains("connection"), "a consume loop must survive it: {text}");
         eventually(PATIENCE, async || {
             let popped = broker.pop(&pop).await;
             let acks = broker.ack("g", popped.items("completed")).await;
