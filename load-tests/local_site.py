@@ -1,13 +1,9 @@
 """What trials with several programs on this machine have in common: a directory, processes with logs, HAProxy, and questions over HTTP."""
-import glob, http.client, json, os, pathlib, shutil, socket, subprocess, sys, tempfile, time
+import glob, http.client, json, os, pathlib, shutil, subprocess, sys, tempfile, time
+
+from ports import free_port
 
 now = time.monotonic
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def request(port, method, path, body=None, timeout=5.0):

@@ -4,22 +4,18 @@ import json
 import os
 import pathlib
 import signal
-import socket
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.parse
 import urllib.request
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "load-tests"))
+from ports import free_port
 
 # Role and database in the embedded cluster. Its private socket lets the broker's own user in.
 ROLE = DATABASE = "regent"
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def get(url, timeout=5):
