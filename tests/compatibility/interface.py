@@ -3,6 +3,7 @@
 Fields and label values have the form `owner: member`. To keep the recording small, a file lists all members of one owner on one line.
 """
 
+import functools
 import re
 import subprocess
 import urllib.request
@@ -71,6 +72,7 @@ def subcommands(binary, command):
     return found
 
 
+@functools.cache
 def commands(binary):
     return options(help_text(binary, "--help-all") or help_text(binary, "--help"), []) | subcommands(binary, [])
 

@@ -23,6 +23,10 @@ OPTIONS = {
     "bounded": {**FOREVER, "maxStoredBytes": 10**11, "deadLetterRetentionSeconds": DECADES + 1, "groupExpirySeconds": DECADES + 2},
 }
 LEASE_FIELDS = ("transactionId", "partitionId", "leaseId")
+EXTEND_LEASES = "; ".join(
+    f"UPDATE queen.{table} SET {end} = '2100-01-01Z' WHERE {end} > now() + interval '1 hour'"
+    for table, end in (("deliveries", "due_at"), ("log_consumers", "lease_expires_at"))
+)
 
 is_supported = sqs.is_supported
 
@@ -132,8 +136,7 @@ def fill_database(stand):
     fill_delays(stand)
     create(stand, "staged-jobs", ["dead", "retried"], UNORDERED)
     recorded = {"leases": leases, "key": stand.api("GET", "kv/billing/offer"), "sqs": since_11b5709_sqs.fill_database(stand)}
-    for table, end in (("deliveries", "due_at"), ("log_consumers", "lease_expires_at")):
-        stand.sql(f"UPDATE queen.{table} SET {end} = '2100-01-01Z' WHERE {end} > now() + interval '1 hour'")
+    stand.sql(EXTEND_LEASES)
     return recorded
 
 

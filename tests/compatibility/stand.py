@@ -1,13 +1,18 @@
 """A PostgreSQL server and a broker process in a temporary directory."""
 
+import atexit
+import functools
+import glob
+import importlib.util
 import os
 import pathlib
 import subprocess
 import sys
 
 HERE = pathlib.Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
 RELEASES = HERE / "releases"
-sys.path.insert(0, str(HERE.parents[1] / "load-tests"))
+sys.path.insert(0, str(ROOT / "load-tests"))
 
 from local_site import LocalSite, free_port, request, wait_for  # noqa: E402
 
@@ -16,9 +21,19 @@ SETTINGS = {
     "QUEEN_ENCRYPTION_KEY": "5e" * 32,
     # The first release has metrics only for queues that are named, and all releases only after these intervals.
     "REGENT_WATCHED_QUEUES": "orders",
-    "METRICS_FLUSH_MS": "200",
-    "STATS_INTERVAL_MS": "200",
+    "METRICS_FLUSH_MS": "1000",
+    "STATS_INTERVAL_MS": "1000",
 }
+
+
+def install_tools():
+    """Installs the Debian packages that a fresh machine lacks."""
+    needs = ["git", "npm"]
+    if not importlib.util.find_spec("ensurepip"):
+        needs.append("python3-venv")
+    if not os.environ.get("PG_BIN_DIR") and not glob.glob("/usr/lib/postgresql/*/bin/postgres"):
+        needs.append("postgres:postgresql")
+    subprocess.run([ROOT / ".ci/install", *needs], check=True)
 
 
 def fields(rows, names):
@@ -29,6 +44,17 @@ def same(found, expected, what):
     assert found == expected, f"{what}:\n   found {found}\nexpected {expected}"
 
 
+@functools.cache
+def new_cluster():
+    """A data directory to copy, which is much cheaper than initdb."""
+    site = LocalSite("regent-compatibility-", [])
+    atexit.register(site.clean_up, keep_logs=False)
+    site.give(site.dir)
+    options = "--no-sync --auth=trust --username=postgres --encoding=UTF8 --locale=C".split()
+    subprocess.run(site.as_owner([f"{site.bin_dir}/initdb", *options, site.dir]), check=True, capture_output=True)
+    return site.dir
+
+
 class Stand:
     def __init__(self, binary):
         self.binary = binary
@@ -36,7 +62,14 @@ class Stand:
         self.spool = self.site.dir / "spool"
 
     def __enter__(self):
-        self.postgres, self.database = self.site.start_postgres()
+        # Each stand has its own server, so that a restored database holds transaction ids that the server has not reached.
+        data, port = self.site.dir / "postgres", str(free_port())
+        subprocess.run(["cp", "-a", new_cluster(), data], check=True)
+        server = [f"{self.site.bin_dir}/postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", data]
+        self.postgres = self.site.spawn("postgres", server, own_account=True)
+        self.database = f"postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
+        ready = [f"{self.site.bin_dir}/pg_isready", "-q", "-h", "127.0.0.1", "-p", port]
+        wait_for("PostgreSQL", lambda: subprocess.run(ready).returncode == 0, 60)
         # A dump holds the grants to this role, but not the role itself.
         self.sql("CREATE ROLE shop")
         return self

@@ -7,6 +7,7 @@ import signal
 
 import exported
 import since_11b5709
+import since_38750cb
 import since_c4abe8e
 from stand import fields, request, same
 
@@ -67,6 +68,8 @@ def fill_database(stand):
         since_c4abe8e.fill_database(stand)
     if since_11b5709.is_supported(stand):
         contents["since11b5709"] = since_11b5709.fill_database(stand)
+    if since_38750cb.is_supported(stand):
+        contents["since38750cb"] = since_38750cb.fill_database(stand)
     return contents
 
 
@@ -82,7 +85,10 @@ def fill_spool(stand, contents, dump):
     spooled = {queue: push(stand, queue, "a", "maintenance", "buffered") for queue in QUEUES}
     if "since11b5709" in contents:
         since_11b5709.fill_spool(stand)
-        since_c4abe8e.dump_with_staged_rows(stand, dump, since_11b5709.unprocessed_statements(stand))
+        statements = since_11b5709.unprocessed_statements(stand)
+        if "since38750cb" in contents:
+            statements += since_38750cb.unprocessed_statements(stand, contents["since38750cb"])
+        since_c4abe8e.dump_with_staged_rows(stand, dump, statements)
     elif "sinceC4abe8e" in contents:
         since_c4abe8e.dump_with_staged_rows(stand, dump)
     else:
@@ -100,6 +106,8 @@ def restore(stand, contents, dump):
     stand.client("pg_restore", "--exit-on-error", dump)
     if "since11b5709" in contents:
         since_11b5709.renew_erasures(stand)
+    if "since38750cb" in contents:
+        since_38750cb.renew(stand)
 
 
 def check_messages(stand, contents, names):
@@ -140,6 +148,8 @@ def check(stand, contents):
         since_c4abe8e.check_database_only(stand)
     if "since11b5709" in contents:
         since_11b5709.check_database(stand, contents["since11b5709"])
+    if "since38750cb" in contents:
+        since_38750cb.check_database(stand, contents["since38750cb"])
 
 
 def check_imported(stand, contents):
@@ -147,5 +157,7 @@ def check_imported(stand, contents):
     check_messages(stand, contents, [name for name in MESSAGE_FIELDS if name != "partitionId"])
     stand.api("POST", "system/maintenance", {"enabled": False})
     check_other_data(stand, contents)
+    if "since38750cb" in contents:
+        since_38750cb.check(stand)
     if "since11b5709" in contents:
         since_11b5709.check_imported(stand, contents["since11b5709"])
