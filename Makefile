@@ -31,8 +31,8 @@ docs: ## Regenerate docs/configuration.md, docs/cli.md and docs/schema.sql
 	cargo build --locked --package regent
 	docs/schema/generate "$${CARGO_TARGET_DIR:-target}/debug/regent"
 
-check: ## Run the CI gate
-	@.ci/run
+check: ## Run the CI gate. Only some steps: ARGS="lint console". Their names: ARGS=--list
+	@.ci/run $(ARGS)
 
 check-long: ## Run the CI gate and the long checks (several hours). One part: ARGS=failover
 	@.ci/run --long $(ARGS)

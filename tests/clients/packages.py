@@ -94,7 +94,8 @@ def python(*others: str, from_git: bool = False) -> pathlib.Path:
         package = f"git+file://{source}#subdirectory=clients/python" if from_git else next(source.glob("*.whl"))
         for installed in home.glob("lib/*/site-packages/regent_client*"):
             shutil.rmtree(installed)
-        call(program, "-m", "pip", "install", package, *others)
+        # Compiling all of Django and SQLAlchemy takes much longer than compiling the modules that are imported.
+        call(program, "-m", "pip", "install", "--no-compile", package, *others)
 
     refresh(home, ["clients/python"], install)
     return program

@@ -4,6 +4,7 @@ All of it comes from the package registries through their own tools and stays in
 second run needs no network. Nothing is installed on the machine.
 """
 
+import fcntl
 import hashlib
 import os
 import pathlib
@@ -42,10 +43,13 @@ def python_with(*packages):
     """A virtual environment with these packages in it."""
     home = home_of(f"python{sys.version_info[0]}.{sys.version_info[1]}", packages)
     python, ready = home / "bin" / "python", home / "ready"
-    if not ready.exists():
-        call([pathlib.Path(sys.executable), "-m", "venv", home])
-        call([python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *packages])
-        ready.touch()
+    # Steps of the gate that run side by side can ask for the same packages.
+    with open(home / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not ready.exists():
+            call([pathlib.Path(sys.executable), "-m", "venv", home])
+            call([python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *packages])
+            ready.touch()
     return python
 
 

@@ -1,0 +1,76 @@
+"""The steps of the CI gate. Each one runs alone too, because it names the packages and the steps that it needs."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from schedule import Step, with_needs
+
+BROKER = '"${CARGO_TARGET_DIR:-target}/debug/regent"'
+PSQL, AWS = "psql:postgresql-client", "/usr/bin/aws:awscli"
+JAVA = ("javac:default-jdk-headless", '"${GSON_JAR:-/usr/share/java/gson.jar}:libgoogle-gson-java"')
+CHROMIUM = '"${REGENT_CHROMIUM:-$(command -v chromium-browser || command -v google-chrome || echo chromium)}:chromium"'
+# Everything is installed in one step, because steps that run side by side cannot share apt. Debian puts haproxy in /usr/sbin.
+INSTALL = """
+PATH=$PATH:/usr/sbin .ci/install {}
+python3 -c 'import ensurepip' 2>/dev/null || .ci/install python3-venv
+.ci/setup
+"""
+
+
+def check(name: str, summary: str, script: str, *packages: str, niceness: int = 19) -> Step:
+    """A step without a broker. By default, it gets only the CPU time that the others leave."""
+    return Step(name, summary, script, needs=("packages",), packages=packages, niceness=niceness)
+
+
+def suite(name: str, summary: str, script: str, *packages: str, load: int) -> Step:
+    """A step that runs the broker. Its load is its share of the machine, in percent. Suites with short leases get more than they use."""
+    after = ("tests", "rust-client", "other-clients")
+    return Step(name, summary, script, needs=("packages", "build"), after=after, packages=packages, load=load)
+
+
+STEPS = [
+    Step("compiler", "Install a C compiler and the OpenSSL headers", ".ci/setup --build-only", niceness=None),
+    Step("build", "Build the broker, the load generator and the tests", "cargo test --locked --workspace --no-run", needs=("compiler",)),
+    Step("packages", "Install PostgreSQL and the system packages of the selected steps", INSTALL, needs=("compiler",), niceness=None),
+    # A suite installs what it lacks. These two steps do that early, because downloads leave the CPU to the build.
+    check("rust-client", "Build the published Rust client", """
+        .ci/client-suite --build core semantics admin coverage
+        tests/first-run/prebuild
+        tests/workers/run --install""", niceness=0),
+    check("other-clients", "Install the other clients", """
+        tests/clients/run --install
+        tests/sqs/run --install""", "git", "curl", "npm", PSQL, AWS, niceness=0),
+    check("lint", "rustfmt, ruff, mypy, tsc and ESLint", ".ci/lint --without-clippy", "git", "npm"),
+    check("scripts", "The unit tests of the gate and of the benchmark scripts, and the generated benchmark pages", """
+        python3 -B -m unittest discover -b -s .ci/gate
+        python3 -B -m unittest discover -b -s load-tests
+        load-tests/bench --check""", "git", niceness=0),
+    check("functions", "The migrated SQL functions match their source files", ".ci/migration --check", PSQL, niceness=0),
+    check("scrape-intervals", "Alerts and panels at several scrape intervals", "tests/scrape-intervals", "prometheus"),
+    # Nothing runs beside the tests, because their harness starts fewer of them while other processes want a core.
+    Step("tests", "The Rust tests", "make test ARGS=--no-fail-fast", needs=("packages", "build"), packages=("make", "haproxy"),
+         after=("rust-client", "other-clients", "lint", "scripts", "functions", "scrape-intervals")),
+    # Clippy locks the build folder, so it starts after the tests. It uses the CPU time that the suites leave while they wait.
+    Step("clippy", "Clippy", ".ci/lint --only-clippy", needs=("compiler",), after=("build", "tests"), niceness=19),
+    suite("conformance", "The published Rust client's own suites", ".ci/conformance", "openssl", load=50),
+    suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "npm", load=50),
+    suite("workers", "Published clients with slow, failing and crashing jobs", f"tests/workers/run --binary {BROKER}", load=25),
+    suite("problems", "Each kind of problem in every report", f"tests/problems/run --binary {BROKER}", "prometheus", PSQL, load=25),
+    suite("console", "The web console in a browser", ".ci/console guarded", CHROMIUM, load=25),
+    suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", "npm", load=25),
+    suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", "npm", PSQL, AWS, load=25),
+    suite("load", "Short runs of the load scenarios", ".ci/load-smoke", "curl", load=25),
+    suite("examples", "The Go and Java examples", f"tests/examples/run --binary {BROKER}", "go:golang-go", *JAVA, load=25),
+    suite("programs", "The documented programs", f"tests/first-run/examples --binary {BROKER}", "make", "curl", "jq", PSQL, load=25),
+    suite("guides", "The manual's shell examples", f"tests/guides/run --binary {BROKER}",
+          "make", "curl", "jq", "openssl", "haproxy", PSQL, AWS, load=25),
+    suite("observability", "Metrics, dashboards and alerts under Prometheus", ".ci/observability", "prometheus", load=25),
+    suite("routing", "Routing to cells", f"tests/cells/routing {BROKER}", "haproxy", load=25),
+    suite("schema", "docs/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
+]
+
+
+def select(names: Sequence[str]) -> list[Step]:
+    steps = with_needs(STEPS, names)
+    packages = " ".join(dict.fromkeys(package for step in steps for package in step.packages))
+    return [replace(step, script=INSTALL.format(packages)) if step.name == "packages" else step for step in steps]
