@@ -18,8 +18,7 @@ def main() -> int:
         if name not in known:
             parser.error(f"unknown step '{name}'. Choose from: {' '.join(known)}")
     if arguments.list:
-        for step in STEPS:
-            print(f"{step.name:<20}{step.summary}")
+        print("\n".join(f"{step.name:<20}{step.summary}" for step in STEPS))
         return 0
     # The scripts use the binaries of the step `build`. Otherwise they would wait for clippy to unlock the build folder.
     os.environ["REGENT_BUILT"] = "1"
