@@ -9,7 +9,7 @@ import os
 import sys
 import time
 
-SECONDS = {"slow": 0.4, "flood": 0.05}
+SECONDS = {"slow": 1, "flood": 0.12}
 
 
 def run(jobs):

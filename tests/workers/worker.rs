@@ -9,8 +9,8 @@ async fn run(message: Message) -> Result<(), String> {
     match job.split('-').next() {
         Some("crash") => std::process::exit(70),
         Some("fail") => return Err("a bad job".into()),
-        Some("slow") => tokio::time::sleep(Duration::from_millis(400)).await,
-        Some("flood") => tokio::time::sleep(Duration::from_millis(50)).await,
+        Some("slow") => tokio::time::sleep(Duration::from_secs(1)).await,
+        Some("flood") => tokio::time::sleep(Duration::from_millis(120)).await,
         _ => {}
     }
     println!("{job}");
