@@ -1,7 +1,6 @@
 //! A broker that this tool starts, kills and restarts. Only processes started here are ever signalled, and the
 //! postmaster of a data directory that the caller named.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 
 use crate::client::{Connection, Endpoint, Request};
+use crate::ports::free_port;
 use crate::sample::proc;
 
 /// The first start may have to create a database.
@@ -32,8 +32,7 @@ pub struct BrokerProcess {
 impl BrokerProcess {
     /// Prepares a broker; `{port}` and `{dir}` of the command are filled in.
     pub fn prepare(command: &str, dir: Option<&Path>) -> Result<Self> {
-        // Bound and let go: the broker takes it a moment later.
-        let port = TcpListener::bind("127.0.0.1:0").context("find a free port")?.local_addr()?.port();
+        let port = free_port().context("find a free port")?;
         let temporary = dir.is_none();
         let dir = match dir {
             Some(dir) => dir.to_path_buf(),
@@ -178,4 +177,23 @@ pub fn kill_postmaster(data_dir: &Path) -> Result<()> {
         bail!("process {} does not serve {}", file.pid, data_dir.display());
     }
     kill(Pid::from_raw(file.pid), Signal::SIGKILL).context("kill the postmaster")
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::ErrorKind;
+    use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+
+    use super::*;
+
+    #[test]
+    fn the_port_stays_reserved_until_the_broker_listens_and_after_it_has_stopped() {
+        let dir = tempfile::tempdir().unwrap();
+        let broker = BrokerProcess::prepare("regent --port {port}", Some(dir.path())).unwrap();
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, broker.port));
+        let take = || tokio::net::TcpSocket::new_v4().unwrap().bind(address).map_err(|error| error.kind());
+        assert_eq!(take(), Err(ErrorKind::AddrInUse));
+        drop(TcpListener::bind(address).unwrap());
+        assert_eq!(take(), Err(ErrorKind::AddrInUse));
+    }
 }

@@ -11,6 +11,7 @@ mod figures;
 mod ledger;
 mod payload;
 mod peers;
+mod ports;
 mod progress;
 mod report;
 mod round_robin;

@@ -10,8 +10,9 @@ use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use tokio::process::Command;
 
-use super::server::{Server, free_port};
+use super::server::Server;
 use super::{Batch, Consumer, Mode, Peer, Producer, Tally};
+use crate::ports::free_port;
 
 /// The server.
 pub struct Nats {

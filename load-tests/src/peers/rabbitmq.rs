@@ -15,8 +15,9 @@ use anyhow::{Context, Result};
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 
-use super::server::{Server, free_port};
+use super::server::Server;
 use super::{Batch, Consumer, Mode, Peer, Producer, Tally};
+use crate::ports::free_port;
 
 /// The server.
 pub struct RabbitMq {

@@ -1,6 +1,5 @@
 //! The processes of another broker, on loopback, with their files in a temporary directory.
 
-use std::net::TcpListener;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -11,11 +10,6 @@ use tokio::process::{Child, Command};
 use crate::sample::proc;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A port that nobody listens on now.
-pub fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
-}
 
 /// Killed and removed when it is dropped.
 pub struct Server {
