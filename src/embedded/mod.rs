@@ -26,6 +26,7 @@ mod download;
 mod error;
 mod key;
 mod lock;
+mod port;
 mod postmaster;
 mod previous;
 mod programs;
@@ -51,6 +52,7 @@ use error::Attempt;
 pub use error::EmbeddedError;
 pub use key::encryption_key;
 pub use lock::DataDirLock;
+use port::ReservedPort;
 use postmaster::{Launch, Postmaster, Spawner};
 use programs::Programs;
 use socket::SocketDir;
@@ -66,8 +68,6 @@ const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(10);
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 /// How often the server's log is checked for rotation.
 const LOG_CHECK: Duration = Duration::from_secs(30);
-/// How many TCP ports to try for PostgreSQL. Another process can take a free port before PostgreSQL binds it.
-const PORT_ATTEMPTS: u32 = 3;
 
 /// A handle to the running embedded server. Dropping it without [`EmbeddedPostgres::stop`] starts the shutdown, but
 /// does not wait for it.
@@ -121,28 +121,29 @@ impl EmbeddedPostgres {
             opened.await.map_err(std::io::Error::other).attempt("open the cluster in", lock.dir())??
         };
         let socket_dir = SocketDir::prepare(&data_dir, &account)?;
-        let mut plan = Launch {
+        let plan = Launch {
             spawner: Spawner::new(&account).attempt("start a thread for", &cluster.path)?,
+            port: ReservedPort::other_than(config.http.port).attempt("find a free port for", &cluster.path)?,
             account,
             programs,
             cluster: cluster.path,
             socket_dir: socket_dir.path().to_owned(),
-            port: 0,
             log: data_dir.join("postgres.log"),
         };
-        let postmaster = first_start(&mut plan).await?;
+        let postmaster = plan.start().await?;
+        let port = plan.port.number;
         let shared = Arc::new(Shared::default());
         shared.pid.store(postmaster.pid().unwrap_or(0), Ordering::Release);
         tracing::info!(
-            cluster = %plan.cluster.display(), socket_dir = %plan.socket_dir.display(), port = plan.port,
+            cluster = %plan.cluster.display(), socket_dir = %plan.socket_dir.display(), port,
             pid = postmaster.pid(), version = plan.programs.major, account = plan.account.name,
             "embedded PostgreSQL is ready"
         );
         let escaped = utf8_percent_encode(&plan.socket_dir.to_string_lossy(), NON_ALPHANUMERIC).to_string();
         let (stop, (end, stopped)) = (CancellationToken::new(), watch::channel(None));
         let this = Self {
-            url: format!("postgres://{ROLE}@localhost:{}/{DATABASE}?host={escaped}&sslmode=disable", plan.port),
-            tcp_url: format!("postgres://{ROLE}:{}@127.0.0.1:{}/{DATABASE}", cluster.password, plan.port),
+            url: format!("postgres://{ROLE}@localhost:{port}/{DATABASE}?host={escaped}&sslmode=disable"),
+            tcp_url: format!("postgres://{ROLE}:{}@127.0.0.1:{port}/{DATABASE}", cluster.password),
             cluster: plan.cluster.clone(),
             stop: stop.clone(),
             shared: Arc::clone(&shared),
@@ -292,21 +293,6 @@ impl Monitor {
         previous::stop_leftover_servers(&self.plan.cluster).await?;
         ballast::adjust(self.lock.dir());
         self.plan.start().await
-    }
-}
-
-async fn first_start(plan: &mut Launch) -> Result<Postmaster, EmbeddedError> {
-    let mut attempt = 1;
-    loop {
-        plan.port = postmaster::free_port().attempt("find a free port for", &plan.cluster)?;
-        match plan.start().await {
-            Err(EmbeddedError::DidNotStart { tail, .. })
-                if attempt < PORT_ATTEMPTS && tail.contains("Address already in use") =>
-            {
-                attempt += 1;
-            }
-            started => return started,
-        }
     }
 }
 

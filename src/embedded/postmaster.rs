@@ -4,7 +4,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -17,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::account::Account;
 use super::error::{Attempt, EmbeddedError};
+use super::port::ReservedPort;
 use super::previous::first_line_pid;
 use super::programs::Programs;
 use super::settings::DURABLE;
@@ -39,7 +39,7 @@ pub(super) struct Launch {
     pub(super) programs: Programs,
     pub(super) cluster: PathBuf,
     pub(super) socket_dir: PathBuf,
-    pub(super) port: u16,
+    pub(super) port: ReservedPort,
     pub(super) log: PathBuf,
     pub(super) spawner: Spawner,
 }
@@ -84,14 +84,14 @@ impl Launch {
         };
         // If another process has taken the TCP port, start without TCP. Choosing a new port is not an option: the port
         // is part of the name of the Unix socket that the broker's pools connect to.
-        let listen = if port_is_free(self.port) { "127.0.0.1" } else { "" };
+        let listen = if self.port.is_free() { "127.0.0.1" } else { "" };
         if listen.is_empty() {
             tracing::warn!(
-                port = self.port,
+                port = self.port.number,
                 "the TCP port is in use; the embedded PostgreSQL listens only on its Unix socket"
             );
         }
-        command.arg("-D").arg(&self.cluster).args(["-p", &self.port.to_string()]);
+        command.arg("-D").arg(&self.cluster).args(["-p", &self.port.number.to_string()]);
         command.args(["-c", &format!("listen_addresses={listen}"), "-c", "unix_socket_permissions=0700"]);
         command.args(["-c", &format!("unix_socket_directories={}", self.socket_dir.display())]);
         command.args(DURABLE.iter().flat_map(|setting| ["-c", setting]));
@@ -179,15 +179,6 @@ impl Spawner {
         self.requests.send((command, reply)).map_err(|_| gone())?;
         child.await.map_err(|_| gone())?
     }
-}
-
-/// Returns a loopback port that is currently unused.
-pub(super) fn free_port() -> std::io::Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
-}
-
-fn port_is_free(port: u16) -> bool {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 
 fn open_log(path: &Path) -> Result<File, EmbeddedError> {

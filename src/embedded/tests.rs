@@ -136,6 +136,27 @@ async fn a_server_that_is_killed_comes_back_on_the_same_socket() {
     assert!(previous::servers(postgres.data_dir()).is_empty());
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_port_stays_reserved_while_the_server_is_down() {
+    let dir = data_dir();
+    let postgres = start(dir.path()).await.unwrap();
+    let address = postgres.tcp_url().split(['@', '/']).nth(3).unwrap().parse().unwrap();
+    // The server cannot restart until this file is removed.
+    let operator = postgres.data_dir().join("operator.conf");
+    fs::write(&operator, "no_such_setting = 1\n").unwrap();
+    kill_9(postgres.postmaster_pid().unwrap());
+    until("down", async || postgres.postmaster_pid().is_none()).await;
+
+    let taken = tokio::net::TcpSocket::new_v4().unwrap().bind(address);
+    assert_eq!(taken.map_err(|error| error.kind()), Err(std::io::ErrorKind::AddrInUse));
+
+    fs::remove_file(&operator).unwrap();
+    until("restarted", async || postgres.restarts() == 1).await;
+    assert_eq!(query_text(postgres.tcp_url(), "SELECT 'here'").await.unwrap(), "here");
+    postgres.stop().await.unwrap();
+}
+
 #[tokio::test]
 async fn the_server_of_a_killed_broker_is_taken_out_of_the_way() {
     let dir = data_dir();
