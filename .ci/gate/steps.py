@@ -23,7 +23,7 @@ def check(name: str, summary: str, script: str, *packages: str, niceness: int = 
 
 
 def suite(name: str, summary: str, script: str, *packages: str, load: int) -> Step:
-    """A step that runs the broker. Its load is its share of the machine, in percent. Suites with short leases get more than they use."""
+    """A step that runs the broker. Its load is its share of the machine, in percent. Suites with short deadlines get more than they use."""
     after = ("tests", "rust-client", "other-clients")
     return Step(name, summary, script, needs=("packages", "build"), after=after, packages=packages, load=load)
 
@@ -55,11 +55,11 @@ STEPS = [
     suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "npm", load=100),
     suite("conformance", "The published Rust client's own suites", ".ci/conformance", "openssl", load=75),
     suite("workers", "Published clients with slow, failing and crashing jobs", f"tests/workers/run --binary {BROKER}", load=25),
+    suite("load", "Short runs of the load scenarios", ".ci/load-smoke", "curl", load=75),
     suite("problems", "Each kind of problem in every report", f"tests/problems/run --binary {BROKER}", "prometheus", PSQL, load=25),
     suite("console", "The web console in a browser", ".ci/console guarded", CHROMIUM, load=25),
     suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", "npm", load=25),
     suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", "npm", PSQL, AWS, load=25),
-    suite("load", "Short runs of the load scenarios", ".ci/load-smoke", "curl", load=25),
     suite("examples", "The Go and Java examples", f"tests/examples/run --binary {BROKER}", "go:golang-go", *JAVA, load=25),
     suite("programs", "The documented programs", f"tests/first-run/examples --binary {BROKER}", "make", "curl", "jq", PSQL, load=25),
     suite("guides", "The manual's shell examples", f"tests/guides/run --binary {BROKER}",
