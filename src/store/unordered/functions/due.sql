@@ -2,10 +2,10 @@
 --
 -- A due row cannot always be delivered, and then pins its cursor's next_due. Scanning from there would make every pop read the dead index
 -- entries of all messages finished since. While due rows remain, the cursor therefore caches where to continue:
---   due_marks    For each class of queen.due_class, a time before which the class has no unlocked row. The fourth element is the due time
+--   due_marks    For each class (classes.sql), a time before which the class has no unlocked row. The fourth element is the due time
 --                of the first locked row, if any.
 --   due_locked   One row for each transaction that has locked rows before these marks.
---   due_limits   The limits with which the rows were classified: maxDeliveries, and the receives before a redrive.
+--   due_limits   The limits with which the rows were classified, as queen.class_limits packs them.
 -- The cache is valid only while its earliest mark equals next_due, so code that resets next_due need not know about it.
 
 -- Counts the expired leases of a due delivery, including the one that it still records.
@@ -21,19 +21,6 @@ RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
     SELECT failures + expiries >= 2 OR receives > 0 AND failures >= retry_limit OR expiries > 0 AND deliveries_max IN (1, 2)
 $$;
 GRANT EXECUTE ON FUNCTION queen.goes_alone TO PUBLIC;
-
--- Says what a due delivery waits for:
---   1   Nothing. This includes messages that must be dead-lettered or redriven.
---   2   The messages that were waiting when it became due, because it has been delivered three times.
---   3   Its turn for a last delivery under maxDeliveries.
-CREATE OR REPLACE FUNCTION queen.due_class(receives int, expiries smallint, is_final boolean, lease_id uuid, limits int[])
-RETURNS int LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN limits[1] > 0 AND queen.expiries_of(expiries, lease_id) >= greatest(limits[1] - 1, 1)
-                THEN CASE WHEN is_final AND NOT queen.is_auto_ack_lease(lease_id) AND queen.expiries_of(expiries, lease_id) >= limits[1]
-                          THEN 1 ELSE 3 END
-                WHEN receives < 3 OR receives >= limits[2] THEN 1 ELSE 2 END
-$$;
-GRANT EXECUTE ON FUNCTION queen.due_class TO PUBLIC;
 
 -- Returns the cache of a locked cursor, or marks that start at `due`, the time of its first due row.
 CREATE OR REPLACE FUNCTION queen.begin_due_scan(address tid, due timestamptz, at timestamptz, INOUT limits int[],
@@ -74,9 +61,9 @@ BEGIN
     IF due > at THEN
         RETURN;
     END IF;
-    FOR class IN 1..3 LOOP
-        IF class = 3 AND limits[1] <= 0 THEN
-            marks[3] := at;
+    FOR class IN queen.class_immediate()..queen.class_last_delivery() LOOP
+        IF class = queen.class_last_delivery() AND queen.deliveries_max_of(limits) <= 0 THEN
+            marks[queen.class_last_delivery()] := at;
             EXIT;
         END IF;
         SELECT due_at INTO head FROM queen.deliveries

@@ -102,7 +102,7 @@ BEGIN
         IF due <= at AND NOT in_order THEN
             due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
             IF due <= at THEN
-                scan := queen.begin_due_scan(visit.address, due, at, ARRAY[0, receives_max]);
+                scan := queen.begin_due_scan(visit.address, due, at, queen.class_limits(0, receives_max));
                 marks := scan.marks;
             END IF;
         END IF;
@@ -232,12 +232,13 @@ BEGIN
          FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
          ORDER BY log_offset LIMIT 1000)
         UNION ALL
-        (SELECT d.* FROM generate_series(1, 2) class, LATERAL (
+        (SELECT d.* FROM generate_series(queen.class_immediate(), queen.class_behind_backlog()) class, LATERAL (
              SELECT ctid, xmin, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int, coalesce(first_at, started_at),
-                 CASE class WHEN 2 THEN due_at END
+                 CASE class WHEN queen.class_behind_backlog() THEN due_at END
              FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND log_offset + 0 > expired
-                 AND due_at BETWEEN marks[class] AND CASE class WHEN 1 THEN at ELSE full_since END
-                 AND queen.due_class(receives, expiries, is_final, lease_id, ARRAY[0, receives_max]) = class ORDER BY due_at LIMIT 1000) d
+                 AND due_at BETWEEN marks[class] AND CASE class WHEN queen.class_immediate() THEN at ELSE full_since END
+                 AND queen.due_class(receives, expiries, is_final, lease_id, queen.class_limits(0, receives_max)) = class
+             ORDER BY due_at LIMIT 1000) d
          WHERE NOT in_order)
         ORDER BY behind_since NULLS FIRST, log_offset
     LOOP

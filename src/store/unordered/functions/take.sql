@@ -90,7 +90,7 @@ BEGIN
             due_classes := NULL;
         END IF;
         IF due <= visit.at THEN
-            scan := queen.begin_due_scan(visit.address, due, visit.at, ARRAY[options.deliveries_max, NULL]);
+            scan := queen.begin_due_scan(visit.address, due, visit.at, queen.class_limits(options.deliveries_max, receives_max => NULL));
             FOR kind, pop, first, attempt IN
                 SELECT * FROM queen.take_due(partition, reader, visit, scan, delivered, demand, options.delay, reaper, leases, seconds,
                                              wanted, shares, is_empty)
@@ -159,7 +159,8 @@ BEGIN
         IF due <= visit.at THEN
             -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
             wait := 0.25;
-            blocked_until := CASE WHEN due_classes = '{3}' AND last = 0 THEN queen.last_delivery_ends(reader, reaper, visit.at) END;
+            blocked_until := CASE WHEN due_classes = ARRAY[queen.class_last_delivery()] AND last = 0
+                                  THEN queen.last_delivery_ends(reader, reaper, visit.at) END;
             IF blocked_until IS NOT NULL THEN
                 kind := 'blocked';
                 -- Brokers of release 0.4 ignore an unknown kind only if it names no pop.
@@ -202,7 +203,7 @@ DECLARE
     at constant timestamptz := visit.at;
     limits constant int[] := scan.limits;
     marks constant timestamptz[] := scan.marks;
-    deliveries_max constant int := limits[1];
+    deliveries_max constant int := queen.deliveries_max_of(limits);
     retries_max int;
     -- Since when the first new message has been waiting.
     new_since timestamptz;
@@ -214,21 +215,24 @@ BEGIN
     -- Beside an open queen.ack, every pop comes here, and usually finds nothing after the marks.
     IF scan.is_cached THEN
         PERFORM FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
-            AND due_at BETWEEN least(marks[1], marks[2], marks[3]) AND at ORDER BY due_at LIMIT 1;
+            AND due_at BETWEEN least(marks[queen.class_immediate()], marks[queen.class_behind_backlog()], marks[queen.class_last_delivery()])
+                AND at
+        ORDER BY due_at LIMIT 1;
         IF NOT FOUND THEN
             RETURN;
         END IF;
     END IF;
     retries_max := (SELECT retry_limit FROM queen.queues WHERE id = visit.queue_id);
     new_since := least(at, queen.waiting_since(partition, delivered + 1, visit.last_offset, delay));
+    -- The bounds of class_immediate and class_behind_backlog.
     bounds := ARRAY[at, new_since];
     IF deliveries_max > 0 AND queen.last_delivery_ends(reader, reaper, at) IS NULL THEN
-        bounds[3] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
+        bounds[queen.class_last_delivery()] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
     END IF;
     FOR delivery IN
         SELECT d.*, class, count(*) OVER () + visit.last_offset - delivered AS backlog,
             queen.goes_alone(d.receives, d.failures, d.expiries, retries_max, deliveries_max) AS is_alone
-        FROM generate_series(1, cardinality(bounds)) class,
+        FROM generate_series(queen.class_immediate(), cardinality(bounds)) class,
         -- A large pop must not lock a whole batch of messages of which it can take only one.
         LATERAL (
             SELECT due_at AS first_due,
@@ -263,12 +267,13 @@ BEGIN
             END IF;
         END LOOP;
         CONTINUE WHEN pop IS NULL;
-        IF delivery.class = 3 THEN
-            bounds[3] := NULL;
+        IF delivery.class = queen.class_last_delivery() THEN
+            bounds[queen.class_last_delivery()] := NULL;
         END IF;
         attempt := least(delivery.receives + 1, 2e9);
         UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
-            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = 3) WHERE ctid = delivery.address;
+            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery())
+        WHERE ctid = delivery.address;
         wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;
         received[pop] := received[pop] + 1;
         is_empty[pop] := false;

@@ -1,0 +1,584 @@
+-- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.class_immediate() RETURNS int LANGUAGE sql IMMUTABLE AS $$ SELECT 1 $$;
+GRANT EXECUTE ON FUNCTION queen.class_immediate TO PUBLIC;
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.class_behind_backlog() RETURNS int LANGUAGE sql IMMUTABLE AS $$ SELECT 2 $$;
+GRANT EXECUTE ON FUNCTION queen.class_behind_backlog TO PUBLIC;
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.class_last_delivery() RETURNS int LANGUAGE sql IMMUTABLE AS $$ SELECT 3 $$;
+GRANT EXECUTE ON FUNCTION queen.class_last_delivery TO PUBLIC;
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.class_limits(deliveries_max int, receives_max int) RETURNS int[] LANGUAGE sql IMMUTABLE AS $$
+    SELECT ARRAY[deliveries_max, receives_max]
+$$;
+GRANT EXECUTE ON FUNCTION queen.class_limits TO PUBLIC;
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.deliveries_max_of(limits int[]) RETURNS int LANGUAGE sql IMMUTABLE AS $$ SELECT limits[1] $$;
+GRANT EXECUTE ON FUNCTION queen.deliveries_max_of TO PUBLIC;
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.receives_max_of(limits int[]) RETURNS int LANGUAGE sql IMMUTABLE AS $$ SELECT limits[2] $$;
+GRANT EXECUTE ON FUNCTION queen.receives_max_of TO PUBLIC;
+
+-- src/store/unordered/functions/classes.sql
+CREATE OR REPLACE FUNCTION queen.due_class(receives int, expiries smallint, is_final boolean, lease_id uuid, limits int[])
+RETURNS int LANGUAGE sql STABLE AS $$
+    SELECT CASE
+        WHEN queen.deliveries_max_of(limits) > 0
+            AND queen.expiries_of(expiries, lease_id) >= greatest(queen.deliveries_max_of(limits) - 1, 1)
+        THEN CASE WHEN is_final AND NOT queen.is_auto_ack_lease(lease_id)
+                      AND queen.expiries_of(expiries, lease_id) >= queen.deliveries_max_of(limits)
+                  THEN queen.class_immediate() ELSE queen.class_last_delivery() END
+        WHEN receives < 3 OR receives >= queen.receives_max_of(limits) THEN queen.class_immediate()
+        ELSE queen.class_behind_backlog() END
+$$;
+GRANT EXECUTE ON FUNCTION queen.due_class TO PUBLIC;
+
+-- src/store/unordered/functions/due.sql
+CREATE OR REPLACE FUNCTION queen.end_due_scan(partition bigint, reader int, visit record, scan record, is_idle boolean, INOUT due timestamptz,
+    OUT address tid, OUT classes int[])
+LANGUAGE plpgsql AS $$
+DECLARE
+    at constant timestamptz := visit.at;
+    limits constant int[] := scan.limits;
+    marks timestamptz[] := scan.marks;
+    locked tid[] := scan.locked;
+    scanned_to constant timestamptz := greatest(marks[1], marks[2], marks[3]);
+    head timestamptz;
+BEGIN
+    address := visit.address;
+    classes := '{}';
+    due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+    IF due > at THEN
+        RETURN;
+    END IF;
+    FOR class IN queen.class_immediate()..queen.class_last_delivery() LOOP
+        IF class = queen.class_last_delivery() AND queen.deliveries_max_of(limits) <= 0 THEN
+            marks[queen.class_last_delivery()] := at;
+            EXIT;
+        END IF;
+        SELECT due_at INTO head FROM queen.deliveries
+        WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN greatest(marks[class], due) AND at
+            AND queen.due_class(receives, expiries, is_final, lease_id, limits) = class ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
+        IF FOUND THEN
+            classes := classes || class;
+        END IF;
+        head := coalesce(head, at);
+        SELECT locked || array_agg(sample) FILTER (WHERE sample <> ALL (locked)), marks[1:3] || least(marks[4], min(first_due))
+        INTO locked, marks FROM (
+            SELECT min(ctid) AS sample, min(due_at) AS first_due FROM queen.deliveries
+            WHERE group_id = reader AND partition_id = partition AND due_at >= greatest(marks[class], due) AND due_at < head
+                AND queen.due_class(receives, expiries, is_final, lease_id, limits) = class GROUP BY xmax::text) skipped;
+        marks[class] := head;
+    END LOOP;
+    due := least(marks[1], marks[2], marks[3], marks[4]);
+    IF NOT (is_idle AND scan.is_cached AND due = visit.next_due AND locked = scan.locked AND scanned_to > at - interval '10 seconds') THEN
+        UPDATE queen.log_consumers SET due_marks = marks, due_locked = locked, due_limits = limits WHERE ctid = address
+        RETURNING ctid INTO address;
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.end_due_scan TO PUBLIC;
+
+-- src/store/unordered/functions/receive.sql
+CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
+    seconds float8[], wanted int[], in_order boolean, target int, receives_max int, needs_cursors boolean, checks_timers boolean)
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8,
+    first_received timestamptz, at timestamptz)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    partitions bigint[] := candidates;
+    without_cursor bigint[];
+    options record;
+    visit record;
+    scan record;
+    marks timestamptz[];
+    due_classes int[];
+    holds_lock boolean := false;
+    has_lease boolean;
+    -- All messages of the partition up to these offsets are expired, are finished, have been delivered, and may be delivered.
+    expired bigint;
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    blocked_until timestamptz;
+    served_at timestamptz;
+    owners int[];
+    amount int;
+    redrives_left int := 100;
+    -- The last pop that may take from the current partition.
+    last_pop int;
+    has_yielded boolean;
+    has_more_due boolean;
+BEGIN
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    IF checks_timers THEN
+        PERFORM FROM (SELECT t.tenant, t.queue FROM queen.timers t WHERE fire_at BETWEEN now() - interval '2 seconds' AND now()
+                      ORDER BY fire_at DESC LIMIT 100) t WHERE t.tenant = options.tenant AND t.queue = options.queue_name;
+        IF FOUND THEN
+            kind := 'timer_due';
+            RETURN NEXT;
+        END IF;
+    END IF;
+    IF cardinality(candidates) > 1 OR NOT others <@ candidates THEN
+        SELECT * INTO partitions, without_cursor FROM queen.receive_order(reader, candidates, others, in_order, options.retention);
+        IF needs_cursors AND without_cursor <> '{}' THEN
+            kind := 'no_cursor';
+            FOREACH partition IN ARRAY without_cursor LOOP
+                RETURN NEXT;
+            END LOOP;
+            RETURN;
+        END IF;
+    END IF;
+
+    pop := 1;
+    FOREACH partition IN ARRAY partitions LOOP
+        EXIT WHEN pop > pops;
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        at := visit.at;
+        IF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL OR visit.leased_until > at THEN
+            has_lease := queen.has_ordered_lease(partition, reader);
+            kind := CASE WHEN has_lease IS NULL AND visit.queue_id = queue THEN 'no_cursor' ELSE 'visited' END;
+            last := (has_lease IS FALSE)::int;
+            wait := CASE WHEN has_lease IS NOT NULL THEN 0.25 END;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        finished := coalesce(queen.finished_to(partition, reader, visit.committed, visit.handed_out), delivered);
+        expired := greatest(finished, visit.log_start - 1);
+        IF options.retention > 0 THEN
+            expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
+        END IF;
+        IF expired > finished OR visit.committed + 1 < visit.log_start THEN
+            delivered := greatest(delivered, expired);
+            visit.address := queen.skip_expired(partition, reader, visit, expired, coalesce(options.retention, 0));
+            finished := queen.finished_to(partition, reader, finished, delivered);
+        END IF;
+
+        -- First the messages whose visibility timeout has ended.
+        due := CASE WHEN finished < delivered THEN visit.next_due END;
+        last_pop := CASE WHEN in_order THEN pop ELSE pops END;
+        blocked_until := NULL;
+        has_yielded := false;
+        has_more_due := false;
+        due_classes := NULL;
+        IF due <= at AND NOT in_order THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+            IF due <= at THEN
+                scan := queen.begin_due_scan(visit.address, due, at, queen.class_limits(0, receives_max));
+                marks := scan.marks;
+            END IF;
+        END IF;
+        IF due <= at OR in_order AND finished < delivered THEN
+            FOR kind, first, attempt, first_received, blocked_until IN
+                SELECT * FROM queen.receive_due(partition, reader, expired, delivered, visit.last_offset, options.delay, marks, at, in_order,
+                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop)
+            LOOP
+                has_more_due := kind = 'more_due';
+                EXIT WHEN has_more_due OR kind = 'blocked';
+                last := first;
+                RETURN NEXT;
+                IF kind = 'redrive' THEN
+                    redrives_left := redrives_left - 1;
+                ELSE
+                    has_yielded := true;
+                    wanted[pop] := wanted[pop] - 1;
+                    pop := pop + (wanted[pop] = 0)::int;
+                END IF;
+            END LOOP;
+        END IF;
+        IF due <= at AND in_order THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+        ELSIF due <= at THEN
+            SELECT * INTO due, visit.address, due_classes
+            FROM queen.end_due_scan(partition, reader, visit, scan, NOT has_yielded AND delivered >= visit.last_offset, due);
+        END IF;
+
+        -- Then new messages.
+        visible := greatest(delivered, visit.last_offset);
+        IF options.delay > 0 THEN
+            visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        END IF;
+        kind := 'leased';
+        attempt := 1;
+        first_received := at;
+        last := delivered;
+        owners := '{}';
+        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last);
+            first := last + 1;
+            last := last + amount;
+            RETURN NEXT;
+            has_yielded := true;
+            owners := owners || array_fill(pop, ARRAY[amount]);
+            due := least(due, at + make_interval(secs => seconds[pop]));
+            wanted[pop] := wanted[pop] - amount;
+            pop := pop + (wanted[pop] = 0)::int;
+        END LOOP;
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, '{}', at, at);
+        END IF;
+
+        -- Partitions that are served together tie in queen.receive_order.
+        served_at := coalesce(served_at, at);
+        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END);
+        END IF;
+
+        IF in_order AND has_yielded THEN
+            blocked_until := at + make_interval(secs => seconds[last_pop]);
+        ELSIF visible < visit.last_offset THEN
+            due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
+        END IF;
+        kind := 'visited';
+        last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
+        wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        -- A due row that another transaction has locked must not cause a busy loop.
+        IF wait <= 0 AND NOT has_yielded THEN
+            wait := 0.05;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.receive_messages TO PUBLIC;
+
+-- src/store/unordered/functions/receive.sql
+CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, delivered bigint, last_offset bigint, delay int,
+    marks timestamptz[], at timestamptz, in_order boolean, target int, receives_max int, redrives_left int, reaper uuid, leases uuid[],
+    seconds float8[], wanted int[], pop int, last_pop int)
+RETURNS TABLE (kind text, taken bigint, attempt int, first_received timestamptz, blocked_until timestamptz) LANGUAGE plpgsql AS $$
+DECLARE
+    delivery record;
+    room bigint := 0;
+    -- Enough new messages to fill the receives have been waiting since this time.
+    full_since timestamptz := at;
+BEGIN
+    IF NOT in_order THEN
+        room := (SELECT sum(messages) FROM unnest(wanted[pop:last_pop]) messages);
+        full_since := least(at, queen.waiting_since(partition, delivered + room, last_offset, delay));
+    END IF;
+    FOR delivery IN
+        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
+             coalesce(first_at, started_at) AS first_at, NULL::timestamptz AS behind_since
+         FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
+         ORDER BY log_offset LIMIT 1000)
+        UNION ALL
+        (SELECT d.* FROM generate_series(queen.class_immediate(), queen.class_behind_backlog()) class, LATERAL (
+             SELECT ctid, xmin, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int, coalesce(first_at, started_at),
+                 CASE class WHEN queen.class_behind_backlog() THEN due_at END
+             FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND log_offset + 0 > expired
+                 AND due_at BETWEEN marks[class] AND CASE class WHEN queen.class_immediate() THEN at ELSE full_since END
+                 AND queen.due_class(receives, expiries, is_final, lease_id, queen.class_limits(0, receives_max)) = class
+             ORDER BY due_at LIMIT 1000) d
+         WHERE NOT in_order)
+        ORDER BY behind_since NULLS FIRST, log_offset
+    LOOP
+        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0) THEN
+            kind := 'more_due';
+            RETURN NEXT;
+            RETURN;
+        END IF;
+        IF delivery.behind_since IS NOT NULL THEN
+            EXIT WHEN delivery.behind_since > queen.waiting_since(partition, delivered + room, last_offset, delay);
+        END IF;
+        PERFORM FROM queen.deliveries WHERE ctid = delivery.address AND xmin = delivery.version AND delivery.due_at <= at
+        FOR UPDATE SKIP LOCKED;
+        IF NOT FOUND THEN
+            CONTINUE WHEN NOT in_order;
+            kind := 'blocked';
+            blocked_until := delivery.due_at;
+            RETURN NEXT;
+            RETURN;
+        END IF;
+        taken := delivery.log_offset;
+        first_received := least(delivery.first_at, at);
+        IF delivery.receives >= receives_max AND EXISTS (SELECT FROM queen.queues WHERE id = target) THEN
+            PERFORM queen.lease_to_reaper(delivery.address, reaper, at);
+            kind := 'redrive';
+            attempt := delivery.receives;
+            redrives_left := redrives_left - 1;
+        ELSE
+            attempt := least(delivery.receives + 1, 2e9);
+            UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+                first_at = first_received, receives = attempt, is_final = false WHERE ctid = delivery.address;
+            kind := 'leased';
+            room := room - 1;
+            wanted[pop] := wanted[pop] - 1;
+            pop := pop + (wanted[pop] = 0)::int;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.receive_due TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.take_messages(queue int, reader int, partitions bigint[], reaper uuid, leases uuid[], seconds float8[],
+    wanted int[], widths int[], shares int[], is_empty boolean[])
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    options record;
+    visit record;
+    scan record;
+    holds_lock boolean := false;
+    demand bigint;
+    -- All messages of the partition up to these offsets are finished, have been delivered, and may be delivered.
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    visible_at timestamptz;
+    due_classes int[];
+    blocked_until timestamptz;
+    redelivered_to int[];
+    owners int[];
+    final_pops int[] := '{}';
+    amount int;
+BEGIN
+    -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
+    IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
+        kind := 'visited';
+        wait := 0.02;
+        FOREACH partition IN ARRAY partitions LOOP
+            RETURN NEXT;
+        END LOOP;
+        RETURN;
+    END IF;
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+
+    FOREACH partition IN ARRAY partitions LOOP
+        demand := 0;
+        FOR n IN 1..pops LOOP
+            demand := demand + wanted[n];
+        END LOOP;
+        EXIT WHEN demand = 0;
+
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        IF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL OR visit.leased_until > visit.at THEN
+            kind := 'visited';
+            last := 0;
+            wait := NULL;
+            IF visit.queue_id = queue THEN
+                kind := CASE WHEN queen.has_ordered_lease(partition, reader) IS NULL THEN 'no_cursor' ELSE 'visited' END;
+                wait := coalesce(date_part('epoch', visit.leased_until - visit.at), 0.02);
+            END IF;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        due := visit.next_due;
+        IF visit.committed + 1 < visit.log_start THEN
+            visit.address := queen.skip_expired(partition, reader, visit, visit.log_start - 1, NULL);
+        END IF;
+        IF visit.handed_out IS NULL AND visit.attempt_end > delivered THEN
+            delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
+            due := visit.at;
+        END IF;
+
+        -- First the messages whose lease or retry delay has ended.
+        redelivered_to := NULL;
+        IF due <= visit.at THEN
+            due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
+            due_classes := NULL;
+        END IF;
+        IF due <= visit.at THEN
+            scan := queen.begin_due_scan(visit.address, due, visit.at, queen.class_limits(options.deliveries_max, receives_max => NULL));
+            FOR kind, pop, first, attempt IN
+                SELECT * FROM queen.take_due(partition, reader, visit, scan, delivered, demand, options.delay, reaper, leases, seconds,
+                                             wanted, shares, is_empty)
+            LOOP
+                last := first;
+                RETURN NEXT;
+                CONTINUE WHEN kind = 'exhausted';
+                wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
+                is_empty[pop] := false;
+                redelivered_to := redelivered_to || pop;
+            END LOOP;
+            SELECT * INTO due, visit.address, due_classes
+            FROM queen.end_due_scan(partition, reader, visit, scan, redelivered_to IS NULL AND delivered >= visit.last_offset, due);
+        END IF;
+        finished := coalesce(queen.finished_to(partition, reader, visit.committed, CASE WHEN due IS NOT NULL THEN delivered END), delivered);
+        IF finished = delivered THEN
+            due := NULL;
+        END IF;
+
+        -- Then new messages.
+        visible := visit.last_offset;
+        visible_at := NULL;
+        IF options.delay > 0 AND delivered < visible THEN
+            SELECT * INTO visible, visible_at FROM queen.first_delayed(partition, delivered, demand, visit.at, options.delay);
+            visible := least(visible, visit.last_offset);
+        END IF;
+        owners := '{}';
+        attempt := 1;
+        last := delivered;
+        FOR n IN 1..pops LOOP
+            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n]);
+            IF amount > 0 THEN
+                pop := n;
+                first := last + 1;
+                last := last + amount;
+                kind := 'leased';
+                -- With a limit of 1, the first delivery is the last if the pop gets no other message.
+                IF options.deliveries_max = 1 AND amount = 1 AND is_empty[n] THEN
+                    kind := 'alone';
+                    wanted[n] := 1;
+                    final_pops := final_pops || n;
+                END IF;
+                RETURN NEXT;
+                owners := owners || array_fill(n, ARRAY[amount]);
+                wanted[n] := wanted[n] - amount;
+                is_empty[n] := false;
+                due := least(due, visit.at + make_interval(secs => seconds[n]));
+            END IF;
+            IF amount > 0 OR n = ANY (redelivered_to) THEN
+                widths[n] := widths[n] - 1;
+                wanted[n] := CASE WHEN widths[n] > 0 THEN wanted[n] ELSE 0 END;
+            END IF;
+        END LOOP;
+
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, final_pops, visit.at, NULL);
+            due := queen.save_visit(visit.address, finished, delivered, due, visit.at);
+        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due,
+                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END);
+        END IF;
+
+        kind := 'visited';
+        last := greatest(visible - delivered, 0);
+        wait := date_part('epoch', least(due, visible_at) - visit.at);
+        IF due <= visit.at THEN
+            -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
+            wait := 0.25;
+            blocked_until := CASE WHEN due_classes = ARRAY[queen.class_last_delivery()] AND last = 0
+                                  THEN queen.last_delivery_ends(reader, reaper, visit.at) END;
+            IF blocked_until IS NOT NULL THEN
+                kind := 'blocked';
+                -- Brokers of release 0.4 ignore an unknown kind only if it names no pop.
+                pop := NULL;
+                RETURN NEXT;
+                kind := 'visited';
+                wait := date_part('epoch', least(blocked_until, visible_at,
+                    queen.find_next_due(partition, reader, visit.at, visit.at, visit.at - interval '5 seconds')) - visit.at);
+            ELSIF due_classes <> '{}' THEN
+                last := last + 1;
+            END IF;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.take_messages TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.take_due(partition bigint, reader int, visit record, scan record, delivered bigint, demand bigint,
+    delay int, reaper uuid, leases uuid[], seconds float8[], wanted int[], shares int[], is_empty boolean[])
+RETURNS TABLE (kind text, pop int, taken bigint, attempt int) LANGUAGE plpgsql AS $$
+DECLARE
+    at constant timestamptz := visit.at;
+    limits constant int[] := scan.limits;
+    marks constant timestamptz[] := scan.marks;
+    deliveries_max constant int := queen.deliveries_max_of(limits);
+    retries_max int;
+    -- Since when the first new message has been waiting.
+    new_since timestamptz;
+    -- For each class, the latest due time that may be delivered.
+    bounds timestamptz[];
+    received int[] := array_fill(0, ARRAY[cardinality(leases)]);
+    delivery record;
+BEGIN
+    -- Beside an open queen.ack, every pop comes here, and usually finds nothing after the marks.
+    IF scan.is_cached THEN
+        PERFORM FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
+            AND due_at BETWEEN least(marks[queen.class_immediate()], marks[queen.class_behind_backlog()], marks[queen.class_last_delivery()])
+                AND at
+        ORDER BY due_at LIMIT 1;
+        IF NOT FOUND THEN
+            RETURN;
+        END IF;
+    END IF;
+    retries_max := (SELECT retry_limit FROM queen.queues WHERE id = visit.queue_id);
+    new_since := least(at, queen.waiting_since(partition, delivered + 1, visit.last_offset, delay));
+    -- The bounds of class_immediate and class_behind_backlog.
+    bounds := ARRAY[at, new_since];
+    IF deliveries_max > 0 AND queen.last_delivery_ends(reader, reaper, at) IS NULL THEN
+        bounds[queen.class_last_delivery()] := CASE WHEN deliveries_max > 3 THEN new_since ELSE at END;
+    END IF;
+    FOR delivery IN
+        SELECT d.*, class, count(*) OVER () + visit.last_offset - delivered AS backlog,
+            queen.goes_alone(d.receives, d.failures, d.expiries, retries_max, deliveries_max) AS is_alone
+        FROM generate_series(queen.class_immediate(), cardinality(bounds)) class,
+        -- A large pop must not lock a whole batch of messages of which it can take only one.
+        LATERAL (
+            SELECT due_at AS first_due,
+                CASE WHEN queen.goes_alone(receives, failures, queen.expiries_of(expiries, lease_id), retries_max, deliveries_max)
+                     THEN cardinality(leases) ELSE least(demand, 10000) END + 16 AS rows_max
+            FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN marks[class] AND bounds[class]
+                AND queen.due_class(receives, expiries, is_final, lease_id, limits) = class ORDER BY due_at LIMIT 1) head,
+        LATERAL (
+            SELECT ctid AS address, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives, failures,
+                is_final AND NOT queen.is_auto_ack_lease(lease_id) AS is_final, queen.expiries_of(expiries, lease_id) AS expiries
+            FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN first_due AND bounds[class]
+                AND queen.due_class(receives, expiries, is_final, lease_id, limits) = class
+            ORDER BY due_at LIMIT rows_max FOR UPDATE SKIP LOCKED) d
+        ORDER BY due_at, log_offset
+    LOOP
+        taken := delivery.log_offset;
+        IF taken < visit.log_start THEN
+            DELETE FROM queen.deliveries WHERE ctid = delivery.address;
+            CONTINUE;
+        ELSIF delivery.is_final AND deliveries_max BETWEEN 1 AND delivery.expiries THEN
+            PERFORM queen.lease_to_reaper(delivery.address, reaper, at);
+            kind := 'exhausted';
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        CONTINUE WHEN bounds[delivery.class] IS NULL;
+        pop := NULL;
+        FOR n IN 1..cardinality(leases) LOOP
+            IF wanted[n] > 0 AND received[n] * shares[n] < delivery.backlog AND (is_empty[n] OR NOT delivery.is_alone) THEN
+                pop := n;
+                EXIT;
+            END IF;
+        END LOOP;
+        CONTINUE WHEN pop IS NULL;
+        IF delivery.class = queen.class_last_delivery() THEN
+            bounds[queen.class_last_delivery()] := NULL;
+        END IF;
+        attempt := least(delivery.receives + 1, 2e9);
+        UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery())
+        WHERE ctid = delivery.address;
+        wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;
+        received[pop] := received[pop] + 1;
+        is_empty[pop] := false;
+        kind := CASE WHEN delivery.is_alone THEN 'alone' ELSE 'leased' END;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.take_due TO PUBLIC;
+
+-- END functions
