@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::ack::advances::{OnLocked, advance_sql};
 use super::catalog::columns::{clear_finished_attempt, partition_created_at};
 use super::catalog::new_rows::{insert_cursors, insert_partitions};
 use super::catalog::positions::start_of;
+use super::messages::guarded::Append;
 use super::messages::hashes::first_since;
 use super::pop::claims::claim_sql;
 use super::statement::{compact, variant};
@@ -65,33 +67,18 @@ fn every_header_names_all_parameters() {
 fn copies_of_shared_fragments_are_current() {
     assert_copied(&["first_claim"], start_of!());
     assert_copied(&["first_claim"], insert_cursors!("taken", "…", "…"));
-    assert_copied(&["append_and_register", "create_partitions"], insert_partitions!("wanted", "…", "…"));
-    assert_copied(&["insert_segments", "append_guarded", "append_and_hand_over"], partition_created_at!());
-    assert_copied(&["advance", "advance_skip_locked", "advance_waiting"], clear_finished_attempt!("c.batch_end"));
+    assert_copied(&["append", "create_partitions"], insert_partitions!("wanted", "…", "…"));
+    assert_copied(&["insert_segments", "append"], partition_created_at!());
+    assert_copied(&["advance"], clear_finished_attempt!("c.batch_end"));
     assert_copied(&["read_partitions"], first_since!("u.since"));
     assert_copied(&["settle"], clear_finished_attempt!("u.new_committed"));
 }
 
 #[test]
-fn variants_of_a_statement_agree() {
+fn the_reads_of_cursors_agree() {
     let of_span = |from, until| section("read_span", from, until).replace("now.at", "…");
     assert_copied(&["read_cursors", "lock_positions"], &of_span("c.group_id", " FROM"));
     assert_copied(&["read_cursors"], &of_span("SELECT greatest(c.committed + 1", "u.lease_id"));
-    for (from, until) in [
-        ("WITH", "OFFSET 0) n"),
-        ("OFFSET 0) n", "AND p.last_offset >="),
-        ("AND statement_timestamp()", "), segments"),
-        ("handed_over AS", "UNION ALL"),
-    ] {
-        assert_copied(&["append_and_register"], &section("append_and_hand_over", from, until));
-    }
-    assert_copied(&["append_shared"], &section("append_and_hand_over", "handed_over AS", " SELECT id, address"));
-    for (from, until) in [("UPDATE", "set_config"), ("AND c.worker_id", "::text")] {
-        assert_copied(&["advance_skip_locked", "advance_waiting"], &section("advance", from, until));
-    }
-    for (from, until) in [("WITH", ") AS u"), ("OFFSET 0) n", "), segments"), ("segments AS", " SELECT id, address")] {
-        assert_copied(&["append_and_hand_over"], &section("append_guarded", from, until));
-    }
 }
 
 #[test]
@@ -102,7 +89,7 @@ fn a_hand_over_leases_like_a_guarded_claim() {
     let lease = lease.replace(&section("claim_guarded", "WHEN c.attempt_end", "ELSE"), "");
     let group = section("claim_guarded", "WHERE u.group_id", "OFFSET").replace("$2", "$16");
     let cursor = section("claim_guarded", "WHERE c.ctid", "AND c.committed");
-    assert_copied(&["append_and_hand_over", "append_shared"], &format!("{lease}…{group}…{cursor}"));
+    assert_copied(&["append"], &format!("{lease}…{group}…{cursor}"));
 }
 
 #[test]
@@ -125,5 +112,36 @@ fn variants_of_the_claim_agree() {
         let parts = ["delay_seconds", "deliveries_max"].map(|part| sql.contains(part));
         assert_eq!(parts, [is_delayed, is_counted], "{sql}");
         assert!(!sql.contains('\\') && sql.ends_with("FROM candidates"), "{sql}");
+    }
+}
+
+/// Each variant must use exactly the parameters that `guarded.rs` binds for it, and have only the parts that it needs.
+#[test]
+fn each_variant_of_the_append_has_its_own_parts() {
+    for (append, bound, expected) in [
+        (Append::Plain, 15, [false, false, false]),
+        (Append::HandOver, 20, [true, false, false]),
+        (Append::Register, 23, [true, true, false]),
+        (Append::Shared, 23, [true, false, true]),
+    ] {
+        let sql = append.sql();
+        assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
+        let parts = ["handed_over", "queen.log_age_lists", "queen.append_shared"].map(|part| sql.contains(part));
+        assert_eq!(parts, expected, "{sql}");
+        assert!(!sql.contains('\\'), "{sql}");
+    }
+}
+
+#[test]
+fn each_variant_of_the_advance_treats_locks_in_its_own_way() {
+    for (on_locked, expected) in [
+        (OnLocked::Avoid, [true, true, false, false]),
+        (OnLocked::Skip, [false, false, true, true]),
+        (OnLocked::Wait, [false, false, true, false]),
+    ] {
+        let sql = advance_sql(on_locked);
+        let parts = ["xmax", "lock_timeout", "FOR NO KEY UPDATE", "SKIP LOCKED"].map(|part| sql.contains(part));
+        assert_eq!(parts, expected, "{sql}");
+        assert!(!sql.contains('\\'), "{sql}");
     }
 }

@@ -3,9 +3,11 @@
 //! The broker passes the state that it expects each partition to have, and segments are stored only where that state
 //! matches. The caller must store the others with the locking transaction in `segments.rs`.
 //!
-//! The same statement can also lease the new messages to a pop that is waiting for them, and create partitions. It has
-//! three variants, because PostgreSQL initializes even the unused parts of a plan on each execution. A fourth one
-//! tolerates other writers (`shared.rs`).
+//! The same statement can also lease the new messages to a pop that is waiting for them, and create partitions. Its
+//! template (`sql/append.sql`) has variants, because PostgreSQL initializes even the unused parts of a plan on each
+//! execution.
+
+use std::sync::OnceLock;
 
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
@@ -19,7 +21,7 @@ use crate::store::messages::segments::{NewSegment, pack_hashes};
 use crate::store::messages::shared::{self, Placement, placement_of, shift_max};
 use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::row_addresses::{HotRow, RowAddress};
-use crate::store::statement::{Parameters, positional_row, sql_file};
+use crate::store::statement::{Parameters, compact, positional_row, variant};
 
 /// An upper estimate of the bytes that one segment adds to the insert's parameters, besides its messages and hashes.
 const ROW_BYTES: usize = 512;
@@ -76,6 +78,33 @@ positional_row! {
     }
 }
 
+/// The variants of the append statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum Append {
+    Plain,
+    /// Also leases the new messages to waiting pops.
+    HandOver,
+    /// Like `HandOver`, but also creates partitions, and registers new and emptied ones for retention.
+    Register,
+    /// Like `HandOver`, but tolerates other writers (`shared.rs`).
+    Shared,
+}
+
+impl Append {
+    fn hands_over(self) -> bool {
+        self != Append::Plain
+    }
+
+    pub(in crate::store) fn sql(self) -> &'static str {
+        static VARIANTS: [OnceLock<String>; 4] = [const { OnceLock::new() }; 4];
+        VARIANTS[self as usize].get_or_init(|| {
+            let (registers, is_shared) = (self == Append::Register, self == Append::Shared);
+            let variables = [("hands_over", self.hands_over()), ("registers", registers), ("shared", is_shared)];
+            compact(&variant(include_str!("sql/append.sql"), &variables))
+        })
+    }
+}
+
 impl Store {
     /// Durably stores each segment whose partition is still in the expected state, in one statement. `rows` and
     /// `leases` must be sorted by partition id, which is the lock order, with at most one entry per partition.
@@ -110,11 +139,11 @@ impl Store {
         // Reserves the whole buffer in advance, because growing it would copy the messages several times.
         let mut parameters =
             Parameters::with_capacity(segments().map(|s| s.frames.len() + 16 * s.hashes.len() + ROW_BYTES).sum());
-        let registers = rows.iter().any(|row| !row.expected.is_listed);
-        let sql = match (registers, leases) {
-            (true, _) => sql_file!("append_and_register"),
-            (false, []) => sql_file!("append_guarded"),
-            (false, _) => sql_file!("append_and_hand_over"),
+        let append = match leases {
+            _ if first_ids.is_some() => Append::Shared,
+            _ if rows.iter().any(|row| !row.expected.is_listed) => Append::Register,
+            [] => Append::Plain,
+            _ => Append::HandOver,
         };
         parameters
             .array(segments().map(|s| s.partition.0))
@@ -133,7 +162,7 @@ impl Store {
             .array(queues.iter().map(|(_, window, _)| *window))
             .array(queues.iter().map(|(.., encrypts)| *encrypts));
         let lease_on = |partition| leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?);
-        if registers || !leases.is_empty() || first_ids.is_some() {
+        if append.hands_over() {
             let each = || segments().map(|segment| lease_on(segment.partition));
             let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
             parameters
@@ -148,7 +177,7 @@ impl Store {
                 .array(first_ids.iter().copied())
                 .array(segments().map(|s| shift_max(s.hashes.len(), rows.len())))
                 .value(LIST_MAX as i64);
-        } else if registers {
+        } else if append == Append::Register {
             let new_keys = || rows.iter().map(|row| row.expected.is_new.then_some(&row.expected.key));
             parameters
                 .array(new_keys().map(|key| Some(key?.queue.0)))
@@ -157,10 +186,13 @@ impl Store {
             rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
         }
         let mut commit = GuardedCommit::default();
-        let written: StoreResult<Vec<WrittenRow>> = if first_ids.is_some() {
-            Box::pin(shared::append(parameters, &mut connection, &mut commit.placements)).timed("commit of push").await
+        let written: StoreResult<Vec<WrittenRow>> = if append == Append::Shared {
+            let placements = &mut commit.placements;
+            Box::pin(shared::append(append.sql(), parameters, &mut connection, placements))
+                .timed("commit of push")
+                .await
         } else {
-            parameters.fetch(sql, &mut connection).timed("commit of push").await
+            parameters.fetch(append.sql(), &mut connection).timed("commit of push").await
         };
         let written = match written {
             // The lock timeout rolled the statement back, so report that nothing was stored. Usually another

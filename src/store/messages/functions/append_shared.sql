@@ -1,4 +1,4 @@
--- Appends to partitions that other writers may have extended (`shared.rs`). `append_shared.sql` describes the parameters.
+-- Appends to partitions that other writers may have extended (`shared.rs`). `sql/append.sql` describes the parameters.
 
 -- Stores each segment at the end of its partition, which is `shift` offsets later than the broker expected. Returns a row for each segment
 -- that it stored, with the hashes at those offsets if the queue deduplicates.

@@ -1,5 +1,12 @@
--- Works like `append_and_hand_over.sql`, but also accepts partitions that are new or that retention has emptied, and
--- registers them for retention. The guard of a new partition is that its name is still free.
+-- Stores one segment per partition in a single autocommit statement, if the partition is still as the broker expects.
+-- Returns a row for each partition that was written. `row_addresses.rs` explains the lookups by `ctid`.
+--
+-- Three variables select the variant (`guarded.rs`). `registers` and `shared` exclude each other, and need `hands_over`.
+--   `hands_over`  Also leases the new messages to waiting pops, and returns a row with `attempt` set for each lease.
+--   `registers`   Also accepts partitions that are new or that retention has emptied, and registers them for retention.
+--                 The guard of a new partition is that its name is still free.
+--   `shared`      Stores a segment later than expected if other writers have appended (`shared.rs`). It also accepts
+--                 partitions that retention has emptied.
 --
 --   Per segment, sorted by partition id:
 --     $1 partition_ids bigint[]   $2 partition_ctids text[] (hints, may be NULL)
@@ -9,13 +16,28 @@
 --   $12 not_before timestamptz (the earliest time that the database's clock may show)
 --   Per queue, as the broker expects it:
 --     $13 queue_ids int[]         $14 dedup_window_seconds int[]   $15 encryption_enabled boolean[]
+--
+-- If `hands_over`:
 --   Per segment, NULL where no pop is waiting:
 --     $16 group_ids int[]         $17 cursor_ctids text[]      $18 lease_ids uuid[]
 --     $19 batch_ends bigint[]     $20 lease_seconds float8[]
+--
+-- If `registers`:
 --   Per segment, NULL unless the partition is new, in which case $5 is NULL:
 --     $21 queue_ids int[]         $22 partition_names text[]
 --   $23 list_max bigint (the most partitions per row of `log_age_lists`)
+--
+-- If `shared`:
+--   Per segment:
+--     $21 first_ids uuid[]        $22 shifts_max bigint[]
+--   $23 list_max bigint (as above)
 WITH guarded AS (
+\if :shared
+  SELECT s.*, ($1::bigint[])[nth] AS partition_id, ($3::bigint[])[nth] + shift AS base, ($16::int[])[nth] AS group_id,
+    ($17::text[])[nth]::tid AS cursor_ctid, ($18::uuid[])[nth] AS worker_id, ($19::bigint[])[nth] + shift AS batch_end,
+    ($20::float8[])[nth] AS lease_seconds
+  FROM queen.append_shared($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $21, $22, $23) s)
+\else
   UPDATE queen.log_partitions p
   SET last_offset = n.base + n.count - 1, last_id = n.last_id,
     last_write_at = greatest(statement_timestamp(), p.last_write_at),
@@ -30,23 +52,44 @@ WITH guarded AS (
     FROM (
       SELECT unnest($1::bigint[]), unnest($2::text[])::tid, unnest($3::bigint[]), unnest($4::int[]),
         unnest($5::timestamptz[]), unnest($6::uuid[]), unnest($7::int[]), unnest($8::bytea[]), unnest($9::bytea[]),
-        unnest($10::timestamptz[]), unnest($11::timestamptz[]),
-        unnest($16::int[]), unnest($17::text[])::tid, unnest($18::uuid[]), unnest($19::bigint[]), unnest($20::float8[])
-    ) AS u (partition_id, partition_ctid, base, count, written_at, last_id, bytes, frames, hashes,
-      dated_from, dated_until, group_id, cursor_ctid, worker_id, batch_end, lease_seconds)
+        unnest($10::timestamptz[]), unnest($11::timestamptz[])
+  \if :hands_over
+        , unnest($16::int[]), unnest($17::text[])::tid, unnest($18::uuid[]), unnest($19::bigint[]), unnest($20::float8[])
+  \endif
+    ) AS u (partition_id, partition_ctid, base, count, written_at, last_id, bytes, frames, hashes, dated_from, dated_until
+  \if :hands_over
+      , group_id, cursor_ctid, worker_id, batch_end, lease_seconds
+  \endif
+    )
+  \if :registers
     WHERE u.written_at IS NOT NULL
+  \endif
     OFFSET 0) n
   WHERE p.ctid = n.address
+    -- No other broker has appended. After a failover the offset could match by chance, so compare the time too.
     AND p.last_offset = n.base - 1 AND p.last_write_at = n.written_at
+  \if :registers
+  \else
+    -- The partition is not empty. A push to an empty one must also register it for retention.
+    AND p.last_offset >= greatest(p.log_start, p.txns_start)
+  \endif
+    -- The clock was not set back, which would bring older messages into the deduplication window.
     AND statement_timestamp() >= $12
+    -- Every queue still exists, is not blocked by a tenant move, and has the options that the broker expects.
     AND cardinality($13::int[]) = cardinality(ARRAY (
       SELECT 1 FROM queen.queues WHERE id = ANY ($13) AND NOT fenced
         AND dedup_window_seconds = ($14::int[])[array_position($13, id)]
         AND encryption_enabled = ($15::boolean[])[array_position($13, id)]))
   RETURNING p.id, p.ctid AS address, p.last_write_at AS at, n.base, n.count, n.bytes, n.frames, n.hashes,
-    coalesce(p.last_write_at BETWEEN n.dated_from AND n.dated_until, false) AS dated,
-    n.partition_id, n.group_id, n.cursor_ctid, n.worker_id, n.batch_end, n.lease_seconds,
-    p.queue_id, p.log_start, p.txns_start),
+    coalesce(p.last_write_at BETWEEN n.dated_from AND n.dated_until, false) AS dated
+  \if :hands_over
+    , n.partition_id, n.group_id, n.cursor_ctid, n.worker_id, n.batch_end, n.lease_seconds
+  \endif
+  \if :registers
+    , p.queue_id, p.log_start, p.txns_start
+  \endif
+  ),
+  \if :registers
 wanted AS MATERIALIZED (
   SELECT * FROM (SELECT unnest($1), unnest($21::int[]), unnest($22::text[]), unnest($4)) AS n (id, queue_id, name, count)
   -- Locks the queues against deletion. Waiting could deadlock with a transaction that waits for the partitions above.
@@ -84,13 +127,26 @@ listed AS (
     SELECT kind, queue_id, id, (row_number() OVER (PARTITION BY kind, queue_id ORDER BY id) - 1) / $23::bigint AS nth
     FROM written JOIN (VALUES (0), (1)) AS k (kind) ON base <= CASE kind WHEN 0 THEN log_start ELSE txns_start END) e
   GROUP BY kind, queue_id, nth),
+  \endif
 segments AS (
   INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames)
-  SELECT id, base, at, count, bytes, frames FROM written),
+  SELECT id, base, at, count, bytes, frames
+  \if :registers
+  FROM written),
+  \else
+  FROM guarded),
+  \endif
 txns AS (
   INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated)
-  SELECT id, base, at, hashes, dated FROM written),
-handed_over AS (
+  SELECT id, base, at, hashes, dated
+  \if :registers
+  FROM written)
+  \else
+  FROM guarded)
+  \endif
+\endif
+\if :hands_over
+, handed_over AS (
   UPDATE queen.log_consumers c
   SET worker_id = u.worker_id, batch_end = u.batch_end, lease_acquired_at = statement_timestamp(),
     lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds),
@@ -111,9 +167,25 @@ handed_over AS (
   WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL AND c.handed_out IS NULL
     AND c.committed = u.base - 1
   RETURNING u.partition_id, c.ctid AS address, c.attempts)
--- The branches run in order, so partitions are locked first, then new keys, and the lock timeout is set last.
+\endif
+-- The branches run in order, so partitions are locked first, then new keys, and then cursors. The lock timeout is set
+-- only for the cursors.
+\if :shared
+SELECT partition_id AS id, address::text, statement_timestamp() AS clock, NULL::int AS attempt,
+  base, shift, stored_at, previous_at, other_hashes, other_dated
+FROM guarded
+\else
 SELECT id, address::text, statement_timestamp() AS clock, NULL::int AS attempt FROM guarded
+\endif
+\if :registers
 UNION ALL
 SELECT id, address::text, statement_timestamp(), NULL FROM made
+\endif
+\if :hands_over
 UNION ALL
-SELECT partition_id, address::text, statement_timestamp(), attempts FROM handed_over
+SELECT partition_id, address::text, statement_timestamp(), attempts
+  \if :shared
+  , NULL, NULL, NULL, NULL, NULL, NULL
+  \endif
+FROM handed_over
+\endif
