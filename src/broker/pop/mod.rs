@@ -21,6 +21,7 @@ mod deadline;
 pub mod delivery;
 mod detours;
 pub mod discovery;
+mod empty_polls;
 pub mod grants;
 mod guarded;
 mod hand_over;

@@ -32,6 +32,14 @@ impl Scope {
             Scope::Labels(labels) => labels.tenant,
         }
     }
+
+    /// The name of the partition, if the pop names one.
+    pub(super) fn partition(&self) -> Option<&str> {
+        match self {
+            Scope::Partition(_, partition) => Some(partition),
+            Scope::Queue(_) | Scope::Labels(_) => None,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
