@@ -7,7 +7,7 @@ use sqlx::PgPool;
 
 use crate::harness::{BrokerProcess, Crew, Load, PATIENCE, Pop, Popped, comes_true, eventually, eventually_some};
 
-const CREW: Crew = Crew { partitions: 6, workers: 4, groups: &["g"], wait_ms: 400, rests: 0 };
+const CREW: Crew = Crew { partitions: 6, workers: 4, groups: &["g"], wait_ms: 400, pause: Duration::ZERO };
 
 fn load(broker: &BrokerProcess) -> Load {
     Load::start(&[broker.client()], CREW)

@@ -1,6 +1,7 @@
 //! How a broker ends: what has come to it is answered, what waits is let go, and nothing keeps it.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -8,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::harness::{
-    BrokerProcess, Database, PATIENCE, Pop, Road, TestBroker, between_attempts, eventually, numbered, open,
+    BrokerProcess, Database, PATIENCE, Pop, Road, TestBroker, eventually, let_time_pass, numbered, open,
 };
 
 /// Everything up to the end of the connection.
@@ -93,7 +94,8 @@ async fn connections_made_before_the_stop_are_served_and_told_to_close() {
     let mut stopping = Box::pin(broker.stop_keeping_the_database());
     assert!(futures_util::poll!(&mut stopping).is_pending());
     let stopping = tokio::spawn(stopping);
-    between_attempts().await;
+    // The requests come a little later than the stop, as they would over a network.
+    let_time_pass(Duration::from_millis(15)).await;
     for mut client in clients {
         client.write_all(b"GET /status HTTP/1.1\r\nHost: r\r\n\r\n").await.unwrap();
         let answer = answer(client).await;

@@ -1,9 +1,10 @@
 //! Checks the structure of the source code. Each rule returns the violations in one file, and has a test with examples that it must
-//! reject. `imports.rs` checks the order of modules.
+//! reject. `imports.rs` checks the order of modules, and `waits.rs` how tests wait.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod imports;
+mod waits;
 
 use std::path::{Path, PathBuf};
 

@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use super::{answer, guarded, now, signed, token_of, with_token};
-use crate::harness::{PATIENCE, Pop, eventually};
+use crate::harness::{PATIENCE, Pop, eventually, let_time_pass};
 
 /// Sends a pop on a connection that stays open.
 async fn ask(wire: &mut TcpStream, user: &str, pop: &Pop) {
@@ -24,8 +24,8 @@ async fn a_waiting_pop_is_answered_to_its_user() {
     let mut wire = TcpStream::connect(broker.address).await.unwrap();
     ask(&mut wire, "alice", &Pop::queue("of-alice").auto_ack().wait_ms(10_000)).await;
     eventually(PATIENCE, async || broker.parked() == 1).await;
-    // One that came later has waited for longer than it takes to rest.
-    with_token(&broker, &token_of("carol", "read-write")).pop_reply(&Pop::queue("of-carol").wait_ms(500)).await;
+    // The pop is detached from its request after `rest_after_ms`, which is one millisecond here.
+    let_time_pass(Duration::from_millis(100)).await;
     with_token(&broker, &token_of("alice", "write-only")).push_ids("of-alice", "p", ["for-alice"]).await;
     let told = answer(&mut wire).await;
     assert!(told.starts_with("HTTP/1.1 200") && told.contains("for-alice"), "{told}");

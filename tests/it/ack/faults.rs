@@ -74,6 +74,7 @@ async fn a_statement_that_never_arrived_is_found_out_and_sent_again() {
             let started = Instant::now();
             let results = stand.ack(&popped).await;
             let has_stalled = all_say(&results, FLUSH_FAILED) && started.elapsed() >= Duration::from_secs(2);
+            assert!(stand.proxy.cancel_cuts() == 0 || has_stalled, "{road:?}: the ack met the cut");
             (!has_stalled).then_some((stand, results))
         })
         .await;
@@ -113,7 +114,8 @@ async fn an_outage_while_a_lost_commit_is_looked_up_is_reported_as_a_failed_flus
             network.arm(harness::Cut::Outage, b"low.lo + 16383");
             let results = stand.ack(&popped).await;
             network.come_back();
-            (!network.is_armed()).then_some((stand, results))
+            let unmet = (stand.proxy.cancel_cuts(), network.disarm());
+            (unmet == (0, false)).then_some((stand, results))
         })
         .await;
         assert_eq!(stand.committed().await, 2, "{road:?}");
@@ -161,7 +163,7 @@ async fn while_the_database_is_away_acks_fail_quickly_and_afterwards_the_lease_s
         assert!(error == Some(FLUSH_FAILED) || error == Some("pool"), "{road:?}: {error:?}");
         assert_eq!(stand.committed().await, -1, "{road:?}");
         stand.proxy.refuse(false);
-        stand.proxy.forgive();
+        assert!(stand.proxy.cancel_cuts() < 30, "{road:?}: the ack met a cut");
         eventually(PATIENCE, async || all_done(&stand.ack(&popped).await)).await;
         assert_eq!(stand.committed().await, 2, "{road:?}");
     }

@@ -47,17 +47,16 @@ impl Cost {
 
     /// Waits until the count stops growing, to include the work that follows a response.
     pub(super) async fn settled(db: &Database) -> Cost {
-        let mut cost = Cost::read(db).await;
-        for _ in 0..20 {
+        let (mut cost, mut attempts) = (Cost::read(db).await, 0);
+        loop {
             let before = cost.total().statements;
             between_attempts().await;
             let is_busy: bool = sqlx::query_scalar(IS_BUSY).fetch_one(&db.pool).await.unwrap();
-            cost = Cost::read(db).await;
-            if !is_busy && cost.total().statements == before {
-                break;
+            (cost, attempts) = (Cost::read(db).await, attempts + 1);
+            if !is_busy && cost.total().statements == before || attempts == 20 {
+                return cost;
             }
         }
-        cost
     }
 
     pub(super) async fn read(db: &Database) -> Cost {

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use super::plan::{Fault, Place, Plan, has_guarded_writes};
 use super::story::Story;
 use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
-use crate::harness::{Client, Cut, Database, Node, PATIENCE, Server, comes_true, random_pause};
+use crate::harness::{Client, Cut, Database, Node, PATIENCE, Server, comes_true, eventually, random_pause};
 
 /// Broker settings: database timeouts that expire before the test's own, frequent retention runs, and an encryption
 /// key.
@@ -107,8 +107,15 @@ impl FaultyCell<'_> {
             let fault = plan.faults[if is_lossy && nth == 0 { 0 } else { rng.random_range(0..plan.faults.len()) }];
             let broker = rng.random_range(0..self.nodes.len());
             story.fault(broker, format!("{fault:?}"));
+            let before = self.nodes[broker].proxy.faults_fired();
             self.strike(&mut rng, broker, fault).await;
-            story.fault(broker, format!("{fault:?} is over"));
+            story.fault(
+                broker,
+                match self.nodes[broker].proxy.faults_fired() - before {
+                    0 => format!("{fault:?} is over"),
+                    cuts => format!("{fault:?} is over after {cuts} cuts"),
+                },
+            );
         }
     }
 
@@ -119,6 +126,7 @@ impl FaultyCell<'_> {
             Fault::CutBefore | Fault::CutAfter => {
                 let cut = if fault == Fault::CutBefore { Cut::Before } else { Cut::After };
                 let bytes: &[u8] = if rng.random_bool(0.5) { b"COMMIT" } else { b"" };
+                let before = wire.faults_fired();
                 // Cut several times, because a cut matters for only a few statements.
                 for _ in 0..8 {
                     if !wire.is_armed() {
@@ -126,7 +134,11 @@ impl FaultyCell<'_> {
                     }
                     random_pause(rng, 2..125).await;
                 }
-                wire.disarm();
+                if wire.disarm() && wire.faults_fired() == before {
+                    // The broker has sent few statements. Its background tasks soon send another.
+                    wire.arm(cut, b"");
+                    eventually(3 * PATIENCE, async || !wire.is_armed()).await;
+                }
             }
             Fault::Outage => {
                 wire.go_down();

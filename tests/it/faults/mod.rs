@@ -11,4 +11,5 @@ mod overtaken;
 mod pops;
 mod processes;
 mod pushes;
+mod unmet;
 mod wrong_clock;

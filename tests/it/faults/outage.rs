@@ -60,7 +60,7 @@ async fn a_parked_pop_outlives_an_outage() {
     let client = broker.clone();
     let target = Pop::queue("q").wait_ms(20_000).target();
     let parked = tokio::spawn(async move { client.get(&target).await });
-    assert!(broker.pop(&Pop::queue("quiet").wait_ms(300)).await.is_empty());
+    broker.wait_until_parked(1).await;
     proxy.go_down();
     eventually(PATIENCE, async || !broker.is_healthy().await).await;
     proxy.come_back();
@@ -109,14 +109,13 @@ async fn a_broker_that_boots_waits_for_who_is_at_the_schema() {
     let db = Database::migrated().await;
     let mut other = db.pool.begin().await.unwrap();
     sqlx::query("LOCK TABLE queen.migrations IN ACCESS EXCLUSIVE MODE").execute(&mut *other).await.unwrap();
-    let url = db.url.clone();
-    let starting = tokio::spawn(async move { Broker::start_impatient(&url, Road::Fused).await });
-    // Its first wait for the table ends, and it asks again.
-    for is_waiting in [true, false, true] {
-        eventually(PATIENCE, async || (db.lock_waits("%queen.migrations%").await > 0) == is_waiting).await;
-    }
-    other.rollback().await.unwrap();
-    let broker = starting.await.unwrap();
+    let (broker, ()) = tokio::join!(Broker::start_impatient(&db.url, Road::Fused), async {
+        // Its first wait for the table ends, and it asks again.
+        for is_waiting in [true, false, true] {
+            eventually(PATIENCE, async || (db.lock_waits("%queen.migrations%").await > 0) == is_waiting).await;
+        }
+        other.rollback().await.unwrap();
+    });
     eventually(Duration::from_secs(20), || broker.is_healthy()).await;
 }
 

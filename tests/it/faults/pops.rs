@@ -1,9 +1,11 @@
 //! A pop whose connection breaks (I11, I15).
 
+use std::time::Duration;
+
 use sqlx::Executor;
 
 use crate::harness::{
-    Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, eventually, numbered,
+    Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, let_time_pass, numbered,
 };
 
 /// A claim in doubt is an error, never a silent `204`, and its lease ends by itself.
@@ -69,10 +71,8 @@ async fn an_outage_leaves_no_lease_that_nobody_has() {
     let pop = Pop::queue("q").group("g").all().lease(300);
     assert_eq!(broker.pop_reply(&pop).await.status, 503);
     assert_eq!(db.live_leases().await, 1);
-    // Time enough to give the lease back, if somebody were there.
-    for _ in 0..20 {
-        between_attempts().await;
-    }
+    // The outage lasts longer than the broker's interval between attempts to release the lease.
+    let_time_pass(Duration::from_millis(300)).await;
     proxy.come_back();
     eventually(PATIENCE, async || broker.is_healthy().await && db.live_leases().await == 0).await;
     let popped = broker.pop(&pop.wait_ms(5_000)).await;
@@ -107,9 +107,7 @@ async fn a_first_contact_that_fails_costs_no_other_pop_its_lease() {
     let first = pop("other");
     eventually(PATIENCE, async || broker.db.claim_waits().await > 0).await;
     let (known, new) = (pop("known"), pop("new"));
-    for _ in 0..10 {
-        between_attempts().await;
-    }
+    eventually(PATIENCE, async || broker.internals().gauges().pops_waiting == 2).await;
     held.execute("ROLLBACK TO before").await.unwrap();
     assert_eq!(first.await.unwrap().status, 200);
     assert_eq!((known.await.unwrap().status, new.await.unwrap().status), (200, 503));

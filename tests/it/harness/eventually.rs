@@ -64,6 +64,12 @@ pub async fn between_attempts() {
     tokio::time::sleep(PAUSE).await;
 }
 
+/// Sleeps where time itself is the subject: the pace of a workload, the length of a fault, or the period of a rate. Never
+/// use this to wait for a broker. `tests/tidy` requires a comment on each call.
+pub async fn let_time_pass(duration: Duration) {
+    tokio::time::sleep(duration).await;
+}
+
 /// A step of a randomized test that takes a random time: a client's think time, or the length of a fault. No assertion may depend on
 /// it, and `tests/tidy` allows it in the randomized tests only.
 pub fn random_pause<R: Rng>(rng: &mut R, milliseconds: Range<u64>) -> impl Future<Output = ()> + use<R> {

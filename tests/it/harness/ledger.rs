@@ -16,7 +16,7 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::{AckResult, Client, Pop, Popped, PushResult, between_attempts, comes_true, eventually};
+use super::{AckResult, Client, Pop, Popped, PushResult, between_attempts, comes_true, eventually, let_time_pass};
 
 const LEASE_SECONDS: i64 = 2;
 
@@ -30,8 +30,8 @@ pub struct Crew {
     pub groups: &'static [&'static str],
     /// The timeout of each long poll.
     pub wait_ms: i64,
-    /// How many polling intervals a producer sleeps between two messages.
-    pub rests: usize,
+    /// A producer's pause between two messages.
+    pub pause: Duration,
 }
 
 /// A consumer group, with a transaction id or (in `Ledger::seen`) a partition name.
@@ -107,7 +107,7 @@ impl Ledger {
 }
 
 /// Pushes the sequence numbers `0`, `1`, … to one partition, one at a time. Each push is retried until it is accepted.
-async fn produce(clients: Vec<Client>, ledger: Arc<Ledger>, partition: String, rests: usize) {
+async fn produce(clients: Vec<Client>, ledger: Arc<Ledger>, partition: String, pause: Duration) {
     let prefix = format!("{partition}-");
     let mut n = ledger.stored.lock().unwrap().keys().filter(|id| id.starts_with(&prefix)).count();
     let mut client = clients.iter().cycle();
@@ -127,8 +127,9 @@ async fn produce(clients: Vec<Client>, ledger: Arc<Ledger>, partition: String, r
             }
         };
         n += 1;
-        for _ in 0..rests {
-            between_attempts().await;
+        if !pause.is_zero() {
+            // This sets the rate of the workload.
+            let_time_pass(pause).await;
         }
     }
 }
@@ -196,7 +197,7 @@ impl Load {
         };
         let producers = (0..crew.partitions).map(|n| {
             let (clients, ledger) = from(n);
-            tokio::spawn(produce(clients, ledger, format!("p{n}"), crew.rests))
+            tokio::spawn(produce(clients, ledger, format!("p{n}"), crew.pause))
         });
         let producers = producers.collect();
         let consumers = (0..crew.workers * crew.groups.len()).map(|n| {

@@ -32,6 +32,10 @@ const COUNTED: [&[u8]; 12] = [
     b"<= u.bytes_max",
 ];
 
+/// Stands for the execution of a guarded push, which commits implicitly. A fault that is armed with these bytes cannot be
+/// triggered by the `COMMIT` of a background task.
+pub const GUARDED_PUSH: &[u8] = b"the COMMIT of a guarded push";
+
 /// A fault that is triggered once, by the next message to PostgreSQL that contains the chosen bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
@@ -62,7 +66,7 @@ struct Armed {
     passing: usize,
 }
 
-/// A running proxy. Dropping it does not close its connections.
+/// A running proxy. Dropping it does not close its connections, and fails the test if a fault has not been triggered.
 pub struct Proxy {
     /// The URL that reaches the database through this proxy.
     pub url: String,
@@ -74,6 +78,7 @@ struct Shared {
     /// Ends the connections that are waiting for a response.
     cut_busy: Notify,
     armed: Mutex<Option<Armed>>,
+    fired: AtomicUsize,
     /// Whether the proxy closes and refuses all connections.
     down: watch::Sender<bool>,
     /// Whether forwarding is paused. The connections stay open.
@@ -103,6 +108,7 @@ impl Proxy {
             upstream: Mutex::new(database.upstream()),
             cut_busy: Notify::new(),
             armed: Mutex::new(None),
+            fired: AtomicUsize::new(0),
             down,
             still,
             swallowed_percent,
@@ -124,21 +130,32 @@ impl Proxy {
     }
 
     /// Injects a fault at the next message that contains these bytes. A guarded push commits implicitly, so it counts
-    /// as containing `COMMIT`.
+    /// as containing `COMMIT`. The previous fault must have been triggered.
+    #[track_caller]
     pub fn arm(&self, cut: Cut, bytes: &[u8]) {
         self.arm_after(cut, bytes, 0);
     }
 
     /// Like [`Proxy::arm`], but lets `passing` matching messages through first. If `bytes` is empty, every message
     /// matches.
+    #[track_caller]
     pub fn arm_after(&self, cut: Cut, bytes: &[u8], passing: usize) {
-        *self.shared.armed.lock().unwrap() = Some(Armed { cut, first: None, bytes: bytes.to_vec(), passing });
+        self.replace_fault(Some(Armed { cut, first: None, bytes: bytes.to_vec(), passing }));
     }
 
     /// Like [`Proxy::arm`], but only after a message that contains `first` has passed.
+    #[track_caller]
     pub fn arm_behind(&self, cut: Cut, first: &[u8], bytes: &[u8]) {
         let (first, bytes) = (Some(first.to_vec()), bytes.to_vec());
-        *self.shared.armed.lock().unwrap() = Some(Armed { cut, first, bytes, passing: 0 });
+        self.replace_fault(Some(Armed { cut, first, bytes, passing: 0 }));
+    }
+
+    #[track_caller]
+    fn replace_fault(&self, next: Option<Armed>) {
+        let previous = std::mem::replace(&mut *self.shared.armed.lock().unwrap(), next);
+        if let Some(Armed { cut, bytes, .. }) = previous {
+            panic!("a fault has not fired: {cut:?} at \"{}\"", bytes.escape_ascii());
+        }
     }
 
     /// Sends the message of a [`Cut::Late`], and waits until the server has carried it out.
@@ -168,9 +185,16 @@ impl Proxy {
         self.shared.executions[1].load(Ordering::SeqCst)
     }
 
-    /// Cancels a fault that has not been triggered yet.
-    pub fn disarm(&self) {
-        *self.shared.armed.lock().unwrap() = None;
+    /// Cancels a fault that has not been triggered yet, and returns whether there was one. `tests/tidy` allows this only in
+    /// tests that go on until a fault has fired.
+    #[must_use]
+    pub fn disarm(&self) -> bool {
+        self.shared.armed.lock().unwrap().take().is_some()
+    }
+
+    /// The number of armed faults that have been triggered.
+    pub fn faults_fired(&self) -> usize {
+        self.shared.fired.load(Ordering::SeqCst)
     }
 
     /// Pauses forwarding in both directions until [`Proxy::flow`]. The connections stay open.
@@ -229,6 +253,14 @@ impl Proxy {
     }
 }
 
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.replace_fault(None);
+        }
+    }
+}
+
 async fn connect(client: TcpStream, upstream: Upstream, shared: Arc<Shared>) {
     if *shared.down.borrow() {
         return;
@@ -274,7 +306,7 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                         }
                     }
                     let cut = shared.cut_of(&request[..count]);
-                    let cut = cut.or_else(|| (executed == Some(0)).then(|| shared.cut_of(b"COMMIT")).flatten());
+                    let cut = cut.or_else(|| (executed == Some(0)).then(|| shared.cut_of(GUARDED_PUSH)).flatten());
                     if cut == Some(Cut::Late) {
                         let _ = to_client.shutdown().await;
                         shared.late[0].notified().await;
@@ -394,6 +426,7 @@ impl Shared {
             self.down.send_replace(true);
         }
         *armed = None;
+        self.fired.fetch_add(1, Ordering::SeqCst);
         Some(cut)
     }
 }

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use sqlx::{Postgres, Transaction};
 
-use crate::harness::{Client, Database, PATIENCE, Road, TestBroker, between_attempts, eventually, open};
+use crate::harness::{Client, Database, PATIENCE, Road, TestBroker, disconnect, eventually, open};
 
 const LISTING: &str = "/api/v1/resources/queues";
 
@@ -50,11 +50,7 @@ async fn a_reader_that_hangs_up_takes_no_news_with_it() {
     let held = hold_up(&broker.db).await;
     let reader = open(broker.address, format!("GET {LISTING} HTTP/1.1\r\nHost: r\r\n\r\n").as_bytes()).await;
     eventually(PATIENCE, async || broker.db.lock_waits("%").await > 0).await;
-    drop(reader);
-    // The broker has to notice, which nothing shows.
-    for _ in 0..10 {
-        between_attempts().await;
-    }
+    disconnect(reader).await;
     held.rollback().await.unwrap();
     eventually(PATIENCE, async || total(&broker).await == 1).await;
 }
@@ -71,10 +67,7 @@ async fn a_producer_that_hangs_up_has_changed_a_queue() {
     let request = format!("POST /api/v1/push HTTP/1.1\r\nHost: r\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     let producer = open(broker.address, request.as_bytes()).await;
     eventually(PATIENCE, async || broker.db.lock_waits("%").await > 0).await;
-    drop(producer);
-    for _ in 0..10 {
-        between_attempts().await;
-    }
+    disconnect(producer).await;
     held.rollback().await.unwrap();
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
     eventually(PATIENCE, async || total(&broker).await == 2).await;

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{DEFAULT, TENANT, as_tenant, assert_held, done, hold, standing, step, try_hold, try_push, with_tenants};
 use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
-use crate::harness::{Database, PATIENCE, Pop, Road, TestBroker, between_attempts, eventually, open};
+use crate::harness::{Database, PATIENCE, Pop, Road, TestBroker, eventually, open};
 
 /// The tables that a move copies.
 const TABLES: [&str; 14] = [
@@ -362,11 +362,9 @@ async fn the_lease_of_a_client_that_leaves_during_a_hold_is_free_after_it() {
     let client = open(broker.address, format!("GET {} HTTP/1.1\r\nHost: r\r\n\r\n", pop.target()).as_bytes()).await;
     // Once the response has begun, the delivery counts as an attempt.
     client.peek(&mut [0]).await.unwrap();
+    broker.db.count_cursor_updates().await;
     let (id, _) = hold(&broker, DEFAULT).await;
-    drop(client);
-    for _ in 0..20 {
-        between_attempts().await;
-    }
+    broker.db.wait_for_release_attempt(|| drop(client)).await;
     assert_eq!(broker.db.live_leases().await, 1, "nothing is written during a hold");
     done(&broker, DEFAULT, "release", &id).await;
     let popped = broker.pop(&pop.batch(1).wait_ms(30_000)).await;

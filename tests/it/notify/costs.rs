@@ -7,8 +7,7 @@ use futures_util::future::join_all;
 use regent::config::Config;
 use serde_json::json;
 
-use super::settle;
-use crate::harness::{Broker, Database, PATIENCE, Pop, Server, eventually, without_statistics};
+use crate::harness::{Broker, Database, PATIENCE, Pop, Server, eventually, let_time_pass, without_statistics};
 use crate::sqs::client::{Protocol, Sqs, text};
 
 const MESSAGES: usize = 48;
@@ -29,9 +28,17 @@ impl Team {
         db.execute("CREATE EXTENSION pg_stat_statements").await;
         let mut brokers = Vec::new();
         for _ in 0..count {
-            brokers.push(Broker::tuned(&db.url, set).await);
+            let broker = Broker::tuned(&db.url, set).await;
+            broker.wait_until_booted().await;
+            brokers.push(broker);
         }
-        Team { brokers, db, _server: server }
+        let team = Team { brokers, db, _server: server };
+        team.synchronize().await;
+        team
+    }
+
+    async fn synchronize(&self) {
+        self.db.synchronize(&Vec::from_iter(&self.brokers)).await;
     }
 
     fn broker(&self, nth: usize) -> &Broker {
@@ -83,10 +90,10 @@ impl Team {
             eventually(PATIENCE, async || done.get() > before).await;
         }
         let [all, claims, reads] = [self.calls("").await, self.calls(CLAIMS).await, self.calls(READS).await];
-        // What the idle brokers run in the same time is subtracted.
         let length = began.elapsed().min(Duration::from_secs(20));
         self.reset().await;
-        self.broker(0).pop(&Pop::queue("a quiet queue").wait_ms(length.as_millis() as i64)).await;
+        // What the idle brokers run in the same time is subtracted.
+        let_time_pass(length).await;
         [all.saturating_sub(self.calls("").await), claims, reads]
     }
 }
@@ -101,7 +108,10 @@ async fn a_message_costs_one_claim_and_six_statements(brokers: usize) {
         // The first broker has no consumers, so it must assign its messages to others.
         let consumers = join_all((1..brokers).flat_map(|at| [at; 4]).map(|at| team.consume(queue, at, &done)));
         let producer = async {
-            settle(team.broker(0)).await;
+            for at in 1..brokers {
+                team.broker(at).wait_until_parked(4).await;
+            }
+            team.synchronize().await;
             let mut counts = Vec::new();
             // The first round creates partitions and cursors, and a busy machine can add statements to any round.
             for _ in 0..5 {
@@ -143,7 +153,7 @@ async fn every_kind_of_claim_returns_the_messages_that_another_broker_stored() {
         let pop = Pop::queue(queue).all().wait_ms(20_000);
         let cached = team.broker(0).pop(&pop.clone().group("cached").batch(6)).await.messages;
         assert_eq!(cached.len(), 6);
-        settle(team.broker(1)).await;
+        team.synchronize().await;
         team.reset().await;
         for expected in cached.chunks(2) {
             let popped = team.broker(1).pop(&pop.clone().group("g").batch(2).auto_ack()).await;

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use super::settle;
-use crate::harness::{Client, Pop, TestBroker, between_attempts, numbered};
+use super::two_brokers;
+use crate::harness::{Client, Pop, eventually, numbered};
 
 /// A quiet partition's message may wait this long behind hot ones. Every pop takes one message of one partition.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -19,10 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// partition, and one of a quiet queue under the same label, comes out soon all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_partitions_and_queues_starve_no_quiet_ones() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
-    let stop = Arc::new(AtomicBool::new(false));
+    let (a, b) = two_brokers().await;
+    let (stop, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let seen: Arc<Mutex<BTreeMap<String, Instant>>> = Arc::default();
     for n in 0..3 {
         a.push_ids("ns.hot", &format!("hot{n}"), numbered("h", 0..3_000)).await;
@@ -30,7 +28,7 @@ async fn hot_partitions_and_queues_starve_no_quiet_ones() {
     let consumers: Vec<_> = (0..6)
         .map(|n| {
             let client: Client = if n % 2 == 0 { (*a).clone() } else { (*b).clone() };
-            let (stop, seen) = (stop.clone(), seen.clone());
+            let (stop, seen, served) = (stop.clone(), seen.clone(), served.clone());
             let pop = if n < 4 { Pop::queue("ns.hot") } else { Pop::discover().set("namespace", "ns") };
             let pop = pop.group("g").all().batch(1).wait_ms(1_000);
             tokio::spawn(async move {
@@ -42,6 +40,7 @@ async fn hot_partitions_and_queues_starve_no_quiet_ones() {
                         seen.lock().await.insert(message.transaction_id.clone(), now);
                     }
                     count += popped.messages.len();
+                    served.fetch_add(popped.messages.len(), Ordering::SeqCst);
                     client.ack("g", popped.items("completed")).await;
                 }
                 count
@@ -56,11 +55,11 @@ async fn hot_partitions_and_queues_starve_no_quiet_ones() {
             client.push_ids(queue, &partition, [&id]).await;
             pushed.insert(id, Instant::now());
         }
-        for _ in 0..5 {
-            between_attempts().await;
-        }
+        // The next quiet messages arrive while the consumers are busy with hot ones.
+        let before = served.load(Ordering::SeqCst);
+        eventually(Duration::from_secs(10), async || served.load(Ordering::SeqCst) >= before + 12).await;
     }
-    crate::harness::eventually(Duration::from_secs(10), async || seen.lock().await.len() == pushed.len()).await;
+    eventually(Duration::from_secs(10), async || seen.lock().await.len() == pushed.len()).await;
     stop.store(true, Ordering::SeqCst);
     let counts: Vec<usize> = join_all(consumers).await.into_iter().map(Result::unwrap).collect();
     let seen = seen.lock().await;
@@ -74,9 +73,7 @@ async fn hot_partitions_and_queues_starve_no_quiet_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_consumers_are_served_in_turn_on_both_brokers() {
     const MESSAGES: usize = 240;
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
+    let (a, b) = two_brokers().await;
     let served = Arc::new(AtomicUsize::new(0));
     let consumers: Vec<_> = (0..8)
         .map(|n| {
@@ -93,13 +90,13 @@ async fn parked_consumers_are_served_in_turn_on_both_brokers() {
             })
         })
         .collect();
-    settle(&a).await;
     for n in 0..MESSAGES / 2 {
+        let are_all_waiting = async || served.load(Ordering::SeqCst) == 2 * n && a.parked() + b.parked() == 8;
+        eventually(Duration::from_secs(10), are_all_waiting).await;
         let item = |client: &str| json!([{ "queue": "q", "partition": format!("{client}{}", n % 10), "payload": n }]);
         tokio::join!(a.push(item("a")), b.push(item("b")));
-        between_attempts().await;
     }
-    crate::harness::eventually(Duration::from_secs(10), async || served.load(Ordering::SeqCst) >= MESSAGES).await;
+    eventually(Duration::from_secs(10), async || served.load(Ordering::SeqCst) >= MESSAGES).await;
     let counts: Vec<usize> = join_all(consumers).await.into_iter().map(Result::unwrap).collect();
     println!("served {counts:?}");
     assert_eq!(counts.iter().sum::<usize>(), MESSAGES);

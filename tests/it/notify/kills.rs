@@ -8,14 +8,15 @@ use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{BOUND, metric, park, settle};
+use super::{BOUND, metric, park};
 use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{
     Broker, BrokerProcess, Crew, Cut, Database, Load, Node, PATIENCE, Pop, Proxy, Road, comes_true, eventually, rounds,
     seed, seeds,
 };
 
-const CREW: Crew = Crew { partitions: 8, workers: 4, groups: &["g", "h"], wait_ms: 12_000, rests: 3 };
+const CREW: Crew =
+    Crew { partitions: 8, workers: 4, groups: &["g", "h"], wait_ms: 12_000, pause: Duration::from_millis(45) };
 /// The longest time from a confirmed push to its delivery while brokers are killed. It allows for detecting a dead
 /// broker, for the expiry of its two-second leases, and for the load of starting processes.
 const BOUND_UNDER_KILLS: Duration = Duration::from_secs(20);
@@ -104,7 +105,7 @@ async fn the_last_push_of_a_killed_broker_is_delivered_by_the_others() {
     a.client().push_ids("q", "p", ["warm"]).await;
     eventually(PATIENCE, async || !b.pop(&Pop::queue("q").auto_ack()).await.is_empty()).await;
     let parked = [park(&b, Pop::queue("q").auto_ack()), park(&b, Pop::partition("r", "p").auto_ack())];
-    settle(&b).await;
+    b.wait_until_parked(2).await;
     for (queue, parked) in ["q", "r"].into_iter().zip(parked) {
         wire.arm(Cut::Before, b"Landed");
         a.client().push_ids(queue, "p", ["last words"]).await;
@@ -129,7 +130,7 @@ async fn a_broker_taken_for_dead_misses_nothing() {
     a_client.push_ids("q", "p", ["warm"]).await;
     eventually(PATIENCE, async || !b_client.pop(&Pop::queue("q").auto_ack()).await.is_empty()).await;
     let parked = park(&b_client, Pop::queue("q").auto_ack());
-    settle(&b_client).await;
+    eventually(PATIENCE, async || metric(&b_client, "queen_parked_long_polls").await == 1.0).await;
     b.signal(Signal::SIGSTOP);
     let alone = comes_true(PATIENCE, async || {
         db.execute("UPDATE queen.brokers SET last_seen = last_seen - interval '10 seconds'").await;

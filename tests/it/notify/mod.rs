@@ -29,7 +29,16 @@ async fn pair() -> (TestBroker, Broker, Proxy) {
     let a = TestBroker::start().await;
     let proxy = Proxy::to(&a.db).await;
     let b = Broker::start(&proxy.url, Road::Fused).await;
+    a.db.synchronize(&[&a, &b]).await;
     (a, b, proxy)
+}
+
+/// Two brokers that know each other.
+async fn two_brokers() -> (TestBroker, Broker) {
+    let a = TestBroker::start().await;
+    let b = a.another().await;
+    a.db.synchronize(&[&a, &b]).await;
+    (a, b)
 }
 
 /// A long poll and the moment of its answer.
@@ -39,11 +48,6 @@ fn park(client: &Client, pop: Pop) -> JoinHandle<(Popped, Instant)> {
         let popped = client.pop(&pop).await;
         (popped, Instant::now())
     })
-}
-
-/// Lets parked pops settle.
-async fn settle(client: &Client) {
-    assert!(client.pop(&Pop::queue("a quiet queue").wait_ms(400)).await.is_empty());
 }
 
 /// A metric of the process without labels.

@@ -1,15 +1,20 @@
 //! Notifications that are lost, one or all, for a while or for ever.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use regent::ids::QueueId;
 use serde_json::json;
+use sqlx::Executor;
 
-use super::{BOUND, metric, pair, park, settle};
-use crate::harness::{Broker, PATIENCE, Pop, Popped, Road, TestBroker, comes_true, eventually, numbered};
+use super::{BOUND, metric, pair, park};
+use crate::harness::{
+    Broker, PATIENCE, Pop, Road, TestBroker, comes_true, eventually, eventually_some, let_time_pass, numbered,
+};
 
 /// After a lost notification, every kind of long poll still receives its message within seconds, and a metric counts
 /// the loss.
@@ -28,7 +33,7 @@ async fn what_a_lost_notification_said_is_found_within_seconds() {
         (Pop::discover().set("task", "seen-later"), "x.seen-later", "p"),
     ] {
         let parked = park(&b, pop.clone().auto_ack());
-        settle(&b).await;
+        b.wait_until_parked(1).await;
         let before = proxy.swallowed();
         proxy.swallow(100);
         let id = uuid::Uuid::new_v4().to_string();
@@ -53,8 +58,12 @@ async fn a_deaf_broker_still_delivers_and_recovers() {
     proxy.swallow(100);
     let mut last = Duration::ZERO;
     for round in 0..4 {
+        if round == 3 {
+            // The broker notices after five seconds that its own notifications do not arrive.
+            eventually(2 * PATIENCE, async || !b.internals().peers().is_up_to_date()).await;
+        }
         let parked = park(&b, Pop::queue("q").auto_ack());
-        settle(&b).await;
+        b.wait_until_parked(1).await;
         a.push_ids("q", &format!("p{round}"), [format!("m{round}")]).await;
         let pushed = Instant::now();
         let (popped, answered) = parked.await.unwrap();
@@ -67,7 +76,7 @@ async fn a_deaf_broker_still_delivers_and_recovers() {
     // Tries to listen again grow rarer; until one succeeds the walks go on.
     let heard = comes_true(Duration::from_secs(10), async || {
         let parked = park(&b, Pop::queue("q").auto_ack());
-        settle(&b).await;
+        b.wait_until_parked(1).await;
         a.push_ids("q", "p0", [uuid::Uuid::new_v4().to_string()]).await;
         let pushed = Instant::now();
         let (popped, answered) = parked.await.unwrap();
@@ -84,7 +93,7 @@ async fn without_notifications_what_was_said_is_read() {
     let (a, b, proxy) = pair().await;
     a.push_ids("ns.q", "p", ["old"]).await;
     b.pop(&Pop::queue("ns.q").partitions(0).auto_ack()).await;
-    settle(&b).await;
+    a.db.synchronize(&[&a, &b]).await;
     proxy.swallow(100);
     for (pop, partition) in [
         (Pop::queue("ns.q"), "p"),
@@ -93,7 +102,7 @@ async fn without_notifications_what_was_said_is_read() {
         (Pop::discover().set("namespace", "ns"), "p"),
     ] {
         let parked = park(&b, pop.clone().auto_ack());
-        settle(&b).await;
+        b.wait_until_parked(1).await;
         a.push_ids("ns.q", partition, [uuid::Uuid::new_v4().to_string()]).await;
         let pushed = Instant::now();
         let (popped, answered) = parked.await.unwrap();
@@ -122,7 +131,7 @@ async fn a_seek_a_deletion_and_a_rebirth_that_nobody_was_told_of_are_found() {
 
     for by_partition in ["", "/partitions/p"] {
         let parked = park(&b, Pop::queue("q").group("g"));
-        settle(&b).await;
+        b.wait_until_parked(1).await;
         let before = lossy().await;
         let target = format!("/api/v1/consumer-groups/g/queues/q{by_partition}/seek");
         a.post_json(&target, &json!({ "timestamp": "1970-01-01T00:00:00Z" })).await.expect(200);
@@ -133,7 +142,7 @@ async fn a_seek_a_deletion_and_a_rebirth_that_nobody_was_told_of_are_found() {
     }
 
     let parked = park(&b, Pop::queue("q").group("g").all());
-    settle(&b).await;
+    b.wait_until_parked(1).await;
     let before = lossy().await;
     let gone = "/api/v1/consumer-groups/g/queues/q?deleteMetadata=true";
     a.try_send(reqwest::Method::DELETE, gone, None).await.unwrap().expect(200);
@@ -144,7 +153,7 @@ async fn a_seek_a_deletion_and_a_rebirth_that_nobody_was_told_of_are_found() {
     // Registered anew on the queue of that name.
     b.pop(&Pop::queue("q").group("h").all().auto_ack()).await;
     let parked = park(&b, Pop::queue("q").group("h").all());
-    settle(&b).await;
+    b.wait_until_parked(1).await;
     let before = lossy().await;
     a.delete_queue("q").await;
     a.push_ids("q", "p", ["reborn"]).await;
@@ -159,19 +168,24 @@ async fn what_was_pushed_while_nobody_listened_is_found_by_the_newcomer() {
     for round in 0..3 {
         let a = TestBroker::start().await;
         a.push_ids("q", "p", ["first"]).await;
+        let (has_joined, total) = (Cell::new(false), Cell::new(usize::MAX));
         let pushes = async {
-            for n in 0..60 {
-                a.push_ids("q", &format!("p{n}"), [format!("m{n}")]).await;
-                crate::harness::between_attempts().await;
+            let mut n = 0;
+            while n < 60 || !has_joined.get() {
+                a.push_ids("q", &format!("p{}", n % 60), [format!("m{n}")]).await;
+                n += 1;
             }
+            total.set(n + 2);
+            a.push_ids("q", "p", ["last"]).await;
             Instant::now()
         };
         let pops = async {
             let b = a.another().await;
             let mut seen = BTreeSet::new();
-            while seen.len() < 61 {
+            while seen.len() < total.get() {
                 let popped = b.pop(&Pop::queue("q").partitions(0).auto_ack().wait_ms(25_000)).await;
-                assert!(!popped.is_empty(), "round {round}: {} of 61 found", seen.len());
+                assert!(!popped.is_empty(), "round {round}: {} of {} found", seen.len(), total.get());
+                has_joined.set(true);
                 seen.extend(popped.messages.into_iter().map(|m| m.transaction_id));
             }
             (Instant::now(), b)
@@ -186,42 +200,38 @@ async fn what_was_pushed_while_nobody_listened_is_found_by_the_newcomer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_walk_that_fails_is_made_again() {
     let a = TestBroker::start().await;
+    // The other broker starts later and sees no lease, so it has no reason to look at the partition but a scan.
+    a.push_ids("q", "p", ["old", "new"]).await;
+    assert_eq!(a.pop(&Pop::queue("q").batch(2).auto_ack()).await.ids(), ["old", "new"]);
     let proxy = crate::harness::Proxy::to(&a.db).await;
     let b = Broker::start_impatient(&proxy.url, Road::Fused).await;
     b.wait_until_booted().await;
-    a.push_ids("q", "p", ["old"]).await;
-    eventually(PATIENCE, async || !b.pop(&Pop::queue("q").auto_ack()).await.is_empty()).await;
-    // If the broker learns of the message without the failing scan, the claim times out on the lock too, and the consumer retries.
-    let consumer = b.clone();
-    let parked = tokio::spawn(async move {
-        loop {
-            let reply = consumer.pop_reply(&Pop::queue("q").auto_ack().wait_ms(25_000)).await;
-            if reply.status != 503 {
-                return reply.expect(200).decode::<Popped>();
-            }
-        }
-    });
-    settle(&b).await;
-    // Nothing that is said is kept either.
-    a.db.execute("CREATE FUNCTION queen.nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'").await;
+    a.db.synchronize(&[&a, &b]).await;
+    let parked = park(&b, Pop::queue("q").auto_ack());
+    b.wait_until_idle_with(1).await;
     a.db.execute(
-        "CREATE TRIGGER nothing BEFORE INSERT ON queen.broker_words FOR EACH ROW EXECUTE FUNCTION queen.nothing()",
+        "CREATE FUNCTION queen.nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER nothing BEFORE INSERT ON queen.broker_words FOR EACH ROW
+           WHEN (NEW.payload LIKE '%LandedWidely%') EXECUTE FUNCTION queen.nothing()",
     )
     .await;
-    let before = proxy.swallowed();
-    proxy.swallow(100);
+    // The message becomes deliverable when the lock ends, so no earlier scan can find it.
     let mut holder = a.db.pool.begin().await.unwrap();
-    a.push_ids("q", "p", ["new"]).await;
-    // Every statement of the walk meets this lock and runs into its timeout. The lock comes first, because the broker can notice the
-    // gap, and walk, as soon as notifications are stored again.
-    sqlx::query("LOCK TABLE queen.log_partitions IN ACCESS EXCLUSIVE MODE").execute(&mut *holder).await.unwrap();
-    eventually(PATIENCE, async || proxy.swallowed() > before).await;
-    a.db.execute("DROP FUNCTION queen.nothing() CASCADE").await;
+    holder.execute("LOCK TABLE queen.log_partitions; UPDATE queen.log_consumers SET committed = 0").await.unwrap();
+    // The first notification is neither delivered nor stored, and the second reveals the gap.
+    proxy.swallow(100);
+    a.internals().peers().announce_queue(QueueId(0));
+    a.send_marker();
+    let sql = "SELECT pid || ' ' || query_start FROM pg_stat_activity WHERE datname = current_database() \
+               AND wait_event_type = 'Lock' AND query LIKE 'SELECT count(*), %(p.name), array_agg(p.id %'";
+    let blocked_scan = async || sqlx::query_scalar::<_, String>(sql).fetch_optional(&a.db.pool).await.unwrap();
+    let scan = eventually_some(PATIENCE, blocked_scan).await;
     proxy.swallow(0);
-    // This outlasts the timeout. The pop may end early only with the message, which a scan can find just before the lock.
-    comes_true(Duration::from_secs(4), async || parked.is_finished()).await;
-    holder.rollback().await.unwrap();
-    let popped = tokio::time::timeout(BOUND, parked).await.expect("in time").unwrap();
+    // While the lock is held, the statement can only end by failing.
+    eventually(PATIENCE, async || blocked_scan().await.as_ref() != Some(&scan)).await;
+    assert!(!parked.is_finished());
+    holder.commit().await.unwrap();
+    let (popped, _) = tokio::time::timeout(BOUND, parked).await.expect("in time").unwrap();
     assert_eq!(popped.ids(), ["new"]);
 }
 
@@ -260,7 +270,10 @@ async fn a_deaf_broker_finds_what_lands_behind_its_walk() {
             let client = (*a).clone();
             tokio::spawn(async move { client.push_ids("q", "p00001", ["late"]).await })
         };
-        assert!(!comes_true(Duration::from_secs(3), async || late.is_finished()).await);
+        eventually(PATIENCE, async || a.db.lock_waits("%").await > 0).await;
+        // The commit comes several scan intervals after its transaction began.
+        let_time_pass(Duration::from_secs(3)).await;
+        assert!(!late.is_finished());
         holder.rollback().await.unwrap();
         late.await.unwrap();
     };
@@ -281,7 +294,7 @@ async fn a_group_recreated_during_its_walk_finds_everything() {
         let first = b.pop(&Pop::queue("q").group("g").all().batch(5).partitions(5)).await;
         assert!(!first.is_empty(), "round {round}: walked no further than needed");
         let gone = "/api/v1/consumer-groups/g/queues/q?deleteMetadata=true";
-        let from = if round % 2 == 0 { &*a } else { &*b };
+        let from = if round % 2 == 0 { &*a } else { &b };
         from.try_send(reqwest::Method::DELETE, gone, None).await.unwrap().expect(200);
     }
     let mut found = 0;
@@ -340,9 +353,8 @@ async fn three_brokers_on_lossy_wires_deliver_everything_in_time() {
         let id = format!("m{n}");
         brokers[n % 3].push_ids("q", &format!("p{}", n % 7), [&id]).await;
         pushed.insert(id, Instant::now());
-        for _ in 0..5 {
-            crate::harness::between_attempts().await;
-        }
+        // At this pace, each push has its own notification, which can be lost.
+        let_time_pass(Duration::from_millis(75)).await;
     }
     // A consumer stops at its first end marker, which could otherwise overtake a message whose notification was lost.
     eventually(2 * BOUND, async || delivered.load(Ordering::SeqCst) >= 2 * messages).await;

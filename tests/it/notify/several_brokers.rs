@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join, join_all};
 use serde_json::{Value, json};
 
+use super::two_brokers;
 use crate::harness::{
     Broker, Database, PATIENCE, Pop, Road, TestBroker, assert_left, empty_database, eventually, numbered, on_every_road,
 };
@@ -110,8 +111,7 @@ async fn an_extension_on_one_is_honoured_by_the_other() {
 /// A push on one broker is found on the other: by a parked pop, and by polling.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_on_one_wakes_a_pop_on_the_other() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
+    let (a, b) = two_brokers().await;
     for (round, partition) in ["first", "second", "first", "first"].into_iter().enumerate() {
         let id = format!("m{round}");
         let client = (*b).clone();
@@ -119,7 +119,7 @@ async fn a_push_on_one_wakes_a_pop_on_the_other() {
             let popped = client.pop(&Pop::queue("q").wait_ms(20_000).auto_ack()).await;
             (popped, Instant::now())
         });
-        assert!(b.pop(&Pop::queue("quiet").wait_ms(400)).await.is_empty());
+        b.wait_until_parked(1).await;
         a.push_ids("q", partition, [&id]).await;
         let pushed = Instant::now();
         let (popped, answered) = parked.await.unwrap();
@@ -133,13 +133,12 @@ async fn a_push_on_one_wakes_a_pop_on_the_other() {
 /// An ack on one broker frees the partition for a worker parked on the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ack_on_one_frees_the_partition_on_the_other() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
+    let (a, b) = two_brokers().await;
     a.push_ids("q", "p", ["m0", "m1"]).await;
     let first = a.pop(&Pop::queue("q").group(GROUP).all().batch(1)).await;
     let client = (*b).clone();
     let parked = tokio::spawn(async move { client.pop(&Pop::queue("q").group(GROUP).wait_ms(20_000)).await });
-    assert!(b.pop(&Pop::queue("quiet").wait_ms(300)).await.is_empty());
+    b.wait_until_parked(1).await;
     let start = Instant::now();
     a.ack(GROUP, first.items("completed")).await;
     assert_eq!(parked.await.unwrap().ids(), ["m1"]);
@@ -199,7 +198,7 @@ async fn a_queue_deleted_on_one_is_gone_on_the_other() {
     let a = TestBroker::start().await;
     let b = a.another().await;
     for round in 0..5 {
-        for (n, broker) in [&*a, &*b].into_iter().enumerate() {
+        for (n, broker) in [&*a, &b].into_iter().enumerate() {
             broker.push_ids("q", "p", [format!("r{round}-{n}")]).await;
         }
         let popped = b.pop(&Pop::partition("q", "p").group(GROUP).all()).await;

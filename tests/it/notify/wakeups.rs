@@ -6,12 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{park, settle};
-use crate::harness::{Broker, Client, PATIENCE, Pop, Road, TestBroker, eventually, eventually_some, numbered};
+use super::{park, two_brokers};
+use crate::harness::{
+    Broker, Client, PATIENCE, Pop, Road, TestBroker, eventually, eventually_some, let_time_pass, numbered,
+};
 
 /// The median of waits that may hit a busy machine now and then.
 fn median(mut waits: Vec<Duration>) -> Duration {
@@ -22,16 +24,14 @@ fn median(mut waits: Vec<Duration>) -> Duration {
 /// The first message of a new partition reaches a waiting consumer in under 100 ms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_message_of_a_new_partition_comes_at_once() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
-    for (reader, name) in [(&*a, "same"), (&*b, "other")] {
+    let (a, b) = two_brokers().await;
+    for (reader, name) in [(&*a, "same"), (&b, "other")] {
         // From now on: each group has its own rounds.
         reader.pop(&Pop::queue("q").group(name)).await;
         let mut waits = Vec::new();
         for round in 0..15 {
             let parked = park(reader, Pop::queue("q").group(name).batch(1));
-            crate::harness::between_attempts().await;
+            reader.wait_until_parked(1).await;
             a.push_ids("q", &format!("{name}{round}"), ["m"]).await;
             let pushed = Instant::now();
             let (popped, at) = parked.await.unwrap();
@@ -47,10 +47,8 @@ async fn the_first_message_of_a_new_partition_comes_at_once() {
 /// A push repeatedly races with claims that are about to find nothing. Every message must still be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_that_races_an_empty_claim_is_never_lost() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
-    for reader in [&*a, &*b] {
+    let (a, b) = two_brokers().await;
+    for reader in [&*a, &b] {
         let group = Uuid::new_v4().to_string();
         reader.pop(&Pop::queue("q").group(&group)).await;
         let pop = Pop::queue("q").group(&group).batch(1).lease(300);
@@ -59,7 +57,7 @@ async fn a_push_that_races_an_empty_claim_is_never_lost() {
             // Claims of others, most of which find nothing, run before, during and after the commit.
             let others: Vec<_> = (0..3)
                 .map(|_| {
-                    let (client, pop) = (reader.clone(), Pop::partition("q", "p").group(&group).batch(1));
+                    let (client, pop) = ((*reader).clone(), Pop::partition("q", "p").group(&group).batch(1));
                     tokio::spawn(async move { client.pop(&pop.lease(300)).await })
                 })
                 .collect();
@@ -123,7 +121,7 @@ async fn a_lease_that_its_ack_has_ended_holds_nobody_up() {
         start.elapsed()
     );
     let b = a.another().await;
-    settle(&b).await;
+    a.db.synchronize(&[&a, &b]).await;
     turns(&a, &b, &a).await;
 }
 
@@ -134,7 +132,7 @@ async fn a_lease_granted_alone_may_be_ended_by_a_newcomer() {
     a.push_ids("q", "p", ["m0", "m1"]).await;
     let first = a.pop(&Pop::queue("q").group("g").all().batch(1).lease(300)).await;
     let parked = park(&a, Pop::queue("q").group("g").batch(1));
-    settle(&a).await;
+    a.wait_until_parked(1).await;
     let b = a.another().await;
     assert!(b.ack("g", first.items("completed")).await[0].success);
     let acked = Instant::now();
@@ -151,7 +149,7 @@ async fn who_waits_by_name_hears_of_a_newcomer_that_knows_nobody() {
     let pop = Pop::partition("q", "p").group("g").all().batch(1).lease(300);
     let first = a.pop(&pop).await;
     let parked = park(&a, pop);
-    settle(&a).await;
+    a.wait_until_parked(1).await;
     let mut late = a.db.pool.begin().await.unwrap();
     sqlx::query("LOCK TABLE queen.brokers IN EXCLUSIVE MODE").execute(&mut *late).await.unwrap();
     let b = a.another().await;
@@ -189,14 +187,12 @@ async fn a_lease_that_is_being_granted_may_be_ended_by_a_newcomer() {
 /// A pop that waits for a partition by name hears what happens to its lease on another broker: an ack, a nack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_waits_by_name_hears_of_leases_that_end_elsewhere() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
+    let (a, b) = two_brokers().await;
     a.push_ids("q", "p", ["m0", "m1"]).await;
     let mut held = a.pop(&Pop::partition("q", "p").group("g").all().batch(1).lease(300)).await;
     for (status, next) in [("failed", "m0"), ("completed", "m1")] {
         let parked = park(&b, Pop::partition("q", "p").group("g").batch(1).lease(300));
-        settle(&b).await;
+        b.wait_until_parked(1).await;
         a.ack("g", held.items(status)).await;
         let acked = Instant::now();
         let (popped, at) = parked.await.unwrap();
@@ -212,7 +208,7 @@ async fn a_backlog_is_drained_in_small_batches_without_another_push() {
     let a = TestBroker::start().await;
     let b = a.another().await;
     a.push_ids("q", "p", numbered("m", 0..1000)).await;
-    for (reader, group) in [(&*a, "ga"), (&*b, "gb")] {
+    for (reader, group) in [(&*a, "ga"), (&b, "gb")] {
         let mut seen = 0;
         while seen < 1000 {
             let start = Instant::now();
@@ -229,11 +225,9 @@ async fn a_backlog_is_drained_in_small_batches_without_another_push() {
 /// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn awkward_names_are_woken_like_others() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    for reader in [&*a, &*b] {
-        for (nth, name) in ["Größe/ä%2F", "a b+c", "UPPER", "upper", "😀.ta:sk", " ", "\u{1f}x"].into_iter().enumerate()
-        {
+    let (a, b) = two_brokers().await;
+    for reader in [&*a, &b] {
+        for name in ["Größe/ä%2F", "a b+c", "UPPER", "upper", "😀.ta:sk", " ", "\u{1f}x"] {
             for (kind, pop) in [
                 Pop::queue(name),
                 Pop::partition(name, name),
@@ -244,10 +238,8 @@ async fn awkward_names_are_woken_like_others() {
             .enumerate()
             {
                 let parked = park(reader, pop.partitions(0).auto_ack());
-                if nth + kind == 0 {
-                    settle(reader).await;
-                }
-                crate::harness::between_attempts().await;
+                // A group that starts at the oldest message finds those of the earlier kinds.
+                eventually(PATIENCE, async || reader.parked() == 1 || parked.is_finished()).await;
                 let id = Uuid::new_v4().to_string();
                 a.push_ids(name, name, [&id]).await;
                 let pushed = Instant::now();
@@ -267,13 +259,11 @@ async fn awkward_names_are_woken_like_others() {
 /// A transaction's pushes announce themselves like any other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_wakes_pops_on_every_broker() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
-    for reader in [&*a, &*b] {
+    let (a, b) = two_brokers().await;
+    for reader in [&*a, &b] {
         for pop in [Pop::queue("q"), Pop::partition("q", "p")] {
             let parked = park(reader, pop.auto_ack());
-            settle(reader).await;
+            reader.wait_until_parked(1).await;
             let item = json!({ "queue": "q", "partition": "p", "payload": 1 });
             let body = json!({ "operations": [{ "type": "push", "items": [item] }] });
             assert_eq!(a.post_json("/api/v1/transaction", &body).await.expect(200).json()["success"], true);
@@ -288,10 +278,9 @@ async fn a_transaction_wakes_pops_on_every_broker() {
 /// Once a queue with delayed delivery has delivered everything, its waiting pops cause no further claims.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_queue_comes_to_rest() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
+    let (a, b) = two_brokers().await;
     a.configure("q", json!({ "delayedProcessing": 1, "windowBuffer": 1 })).await;
-    for client in [&*a, &*b] {
+    for client in [&*a, &b] {
         client.pop(&Pop::queue("q").group("g").all()).await;
     }
     a.push_ids("q", "p", ["m"]).await;
@@ -299,6 +288,8 @@ async fn a_delayed_queue_comes_to_rest() {
     assert_eq!(popped.ids(), ["m"]);
     a.ack("g", popped.items("completed")).await;
     let parked = [park(&a, Pop::queue("q").group("g")), park(&b, Pop::queue("q").group("g"))];
+    a.wait_until_parked(1).await;
+    b.wait_until_parked(1).await;
     let scans = async || -> i64 {
         let sql = "SELECT coalesce(sum(idx_scan), 0)::bigint FROM pg_stat_user_indexes WHERE relname = 'log_consumers'";
         sqlx::query_scalar(sql).fetch_one(&a.db.pool).await.unwrap()
@@ -306,24 +297,21 @@ async fn a_delayed_queue_comes_to_rest() {
     // What is held on the other broker is looked at once more, and let go; and backends tell late of what they read.
     let mut first = scans().await;
     eventually(PATIENCE * 2, async || {
-        for _ in 0..5 {
-            settle(&a).await;
-        }
+        // This is the period over which the scans are counted.
+        let_time_pass(Duration::from_secs(2)).await;
         let more = scans().await - std::mem::replace(&mut first, scans().await);
         more <= 6
     })
     .await;
     a.push_ids("q", "p", ["last"]).await;
-    let served = join_all(parked.into_iter().map(|parked| async { tokio::time::timeout(PATIENCE, parked).await }));
-    assert!(served.await.into_iter().flatten().any(|answer| answer.unwrap().0.ids() == ["last"]));
+    let (served, ..) = tokio::time::timeout(PATIENCE, select_all(parked)).await.expect("in time");
+    assert_eq!(served.unwrap().0.ids(), ["last"]);
 }
 
 /// The empty polls of other workers never hide messages that are only leased.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_polls_never_hide_a_leased_backlog() {
-    let a = TestBroker::start().await;
-    let b = a.another().await;
-    settle(&b).await;
+    let (a, b) = two_brokers().await;
     for n in 0..6 {
         a.push_ids("q", &format!("p{n}"), ["m"]).await;
     }
@@ -332,7 +320,7 @@ async fn empty_polls_never_hide_a_leased_backlog() {
     let parked =
         [park(&a, Pop::queue("q").group("g").partitions(3)), park(&b, Pop::queue("q").group("g").partitions(3))];
     for _ in 0..30 {
-        for client in [&*a, &*b] {
+        for client in [&*a, &b] {
             client.pop(&Pop::queue("q").group("g").partitions(0).lease(2)).await;
         }
     }
@@ -356,7 +344,7 @@ async fn a_push_over_very_many_partitions_reaches_the_other_broker() {
     let a = TestBroker::start().await;
     let b = Broker::start(&a.db.url, Road::Fused).await;
     b.pop(&Pop::queue("q").group("g").all()).await;
-    settle(&b).await;
+    a.db.synchronize(&[&a, &b]).await;
     let items: Vec<_> =
         (0..LANES).map(|lane| json!({ "queue": "q", "partition": format!("p{lane}"), "payload": lane })).collect();
     a.push(json!(items)).await;

@@ -37,9 +37,9 @@ async fn the_backlog_of_a_partition_that_is_held_up_is_not_fetched() {
     tx.commit().await.unwrap();
     eventually(PATIENCE, async || broker.db.last_offset("free", "p").await == Some(0)).await;
     assert!(proxy.is_armed());
-    proxy.disarm();
     broker.configure("q", json!({})).await;
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1000)).await;
+    assert!(!proxy.is_armed(), "the proxy recognizes the fetch");
 }
 
 /// And it is filed as soon as it can be.

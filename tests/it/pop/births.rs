@@ -24,8 +24,7 @@ async fn a_queue_made_again_begins_with_whoever_waited_for_it() {
         let parked = park(&other, new(Pop::queue("q"))).await;
         broker.delete_queue("q").await;
         if round % 2 == 0 {
-            // Its pop has noticed, and waits for the name. A pop of what does not exist is the clock.
-            assert!(broker.pop(&Pop::partition("quiet", "p").wait_ms(300)).await.is_empty());
+            other.wait_until_queue_is_awaited("q").await;
         }
         broker.push_ids("q", "p", ["first"]).await;
         assert_eq!(parked.await.unwrap().ids(), ["first"], "{round}");

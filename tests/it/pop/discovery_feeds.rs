@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually, eventually_some};
+use crate::harness::{Broker, PATIENCE, Pop, TestBroker, eventually, eventually_some};
 
 /// What a change may take to reach another broker.
 const SOON: Duration = Duration::from_secs(1);
@@ -14,20 +14,14 @@ fn by(namespace: &str) -> Pop {
     Pop::discover().set("namespace", namespace).group("g").all().auto_ack()
 }
 
-async fn park(client: &Client, pop: Pop) -> tokio::task::JoinHandle<(Vec<String>, Instant)> {
-    let parked = async || {
-        let text = client.get("/metrics/prometheus").await.expect(200).text;
-        let line = text.lines().find(|line| line.starts_with("queen_parked_long_polls ")).unwrap();
-        line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()
-    };
-    let before = parked().await;
-    let waiting = client.clone();
+/// Starts a long poll, and waits until it has parked or returned.
+async fn park(broker: &Broker, pop: Pop) -> tokio::task::JoinHandle<(Vec<String>, Instant)> {
+    let (waiting, before) = ((**broker).clone(), broker.parked());
     let task = tokio::spawn(async move {
         let popped = waiting.pop(&pop.wait_ms(20_000)).await;
         (popped.ids().into_iter().map(str::to_owned).collect(), Instant::now())
     });
-    // Other brokers of this process park pops as well: seeing it is likely, not needed.
-    let _ = crate::harness::comes_true(Duration::from_secs(2), async || parked().await > before).await;
+    eventually(PATIENCE, async || broker.parked() > before || task.is_finished()).await;
     task
 }
 
@@ -76,9 +70,10 @@ async fn the_first_pop_looks_at_every_partition() {
 async fn a_parked_pop_hears_of_queues_made_later_and_elsewhere() {
     let a = TestBroker::start().await;
     let b = a.another().await;
+    a.db.synchronize(&[&a, &b]).await;
     a.push_ids("ns.first", "p", ["first"]).await;
     assert_eq!(a.pop(&by("ns")).await.ids(), ["first"]);
-    for (broker, queue) in [(&*a, "ns.here"), (&*b, "ns.there")] {
+    for (broker, queue) in [(&**a, "ns.here"), (&*b, "ns.there")] {
         let parked = park(&a, by("ns")).await;
         broker.push_ids(queue, "p", [queue]).await;
         let pushed = Instant::now();
@@ -111,8 +106,9 @@ async fn an_unannounced_queue_is_found_all_the_same() {
 async fn changed_labels_take_effect_here_and_elsewhere() {
     let a = TestBroker::start().await;
     let b = a.another().await;
+    a.db.synchronize(&[&a, &b]).await;
     a.push_ids("plain", "p", ["1"]).await;
-    for broker in [&*a, &*b] {
+    for broker in [&**a, &*b] {
         assert!(broker.pop(&by("ns")).await.is_empty());
     }
     a.configure("plain", json!({ "namespace": "ns" })).await;

@@ -7,7 +7,7 @@ use serde_json::json;
 use sqlx::{Executor, PgPool, Postgres, Transaction};
 
 use crate::harness::{
-    Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, eventually, open,
+    Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, open,
 };
 
 const LEASED: &str = "OLD.worker_id IS NULL AND NEW.worker_id IS NOT NULL";
@@ -19,19 +19,13 @@ async fn push_large(client: &Client, partition: &str, mebibytes: usize) {
     client.push_body(format!(r#"{{"items":[{item}]}}"#)).await.expect(201);
 }
 
-/// Time enough for what nothing shows.
-async fn a_moment() {
-    for _ in 0..20 {
-        between_attempts().await;
-    }
-}
-
 /// A pop claims two partitions, and its answer has room for one. Whoever waits for the other by name hears of it, on another broker
 /// too, and gets its messages for the first time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_answer_has_no_room_for_is_free_on_every_broker() {
     let a = TestBroker::tuned(Road::Fused, |config| config.limits.request_mib_max = 32).await;
     let b = a.another().await;
+    a.db.synchronize(&[&a, &b]).await;
     for partition in ["p0", "p1"] {
         push_large(&a, partition, 3).await;
     }
@@ -46,7 +40,6 @@ async fn what_an_answer_has_no_room_for_is_free_on_every_broker() {
         async move { client.pop(&pop).await }
     });
     eventually(PATIENCE, async || b.parked() == 1).await;
-    a_moment().await;
     gate.rollback().await.unwrap();
     let freed = Instant::now();
     assert_eq!(wide.await.unwrap().partition, "p0");
@@ -66,6 +59,7 @@ async fn a_claim_that_outlives_its_connection_keeps_no_message() {
     let first = broker.pop(&pop).await;
     broker.ack("g", first.items("completed")).await;
     broker.push_ids("q", "p", ["m1"]).await;
+    db.count_cursor_updates().await;
     let gate = db.hold_cursors(LEASED).await;
     let claiming = tokio::spawn({
         let (client, pop) = ((*broker).clone(), pop.clone());
@@ -74,8 +68,7 @@ async fn a_claim_that_outlives_its_connection_keeps_no_message() {
     eventually(PATIENCE, async || db.claim_waits().await == 1).await;
     proxy.go_down();
     assert_eq!(claiming.await.unwrap(), 503);
-    proxy.come_back();
-    a_moment().await;
+    db.wait_for_release_attempt(|| proxy.come_back()).await;
     gate.rollback().await.unwrap();
     eventually(PATIENCE, async || db.lock_waits("%").await == 0).await;
     let popped = broker.pop(&pop.wait_ms(15_000)).await;
@@ -86,6 +79,7 @@ async fn a_claim_that_outlives_its_connection_keeps_no_message() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_cursor_keeps_no_other_lease_from_being_given_back() {
     let broker = TestBroker::start().await;
+    broker.db.count_cursor_updates().await;
     let mut clients = Vec::new();
     for partition in ["locked", "free"] {
         for _ in 0..6 {
@@ -99,10 +93,8 @@ async fn a_locked_cursor_keeps_no_other_lease_from_being_given_back() {
     let cursor = "SELECT FROM queen.log_consumers c JOIN queen.log_partitions p ON p.id = c.partition_id \
                   WHERE p.name = 'locked' FOR UPDATE OF c";
     lock.execute(cursor).await.unwrap();
-    for client in clients {
-        drop(client);
-        a_moment().await;
-    }
+    broker.db.wait_for_release_attempt(|| drop(clients.remove(0))).await;
+    drop(clients);
     let pop = |partition| Pop::partition("q", partition).group("g").batch(1).wait_ms(5_000);
     assert_eq!(broker.pop(&pop("free")).await.messages.len(), 1);
     lock.rollback().await.unwrap();
@@ -145,9 +137,9 @@ async fn lock_cursors(db: &PgPool) -> Transaction<'static, Postgres> {
 async fn hundreds_of_locked_leases_do_not_block_the_release_of_others() {
     let broker = TestBroker::start().await;
     let client = lease_without_reading(&broker, broker.address, &broker.db.pool, "locked", 300).await;
+    broker.db.count_cursor_updates().await;
     let lock = lock_cursors(&broker.db.pool).await;
-    drop(client);
-    a_moment().await;
+    broker.db.wait_for_release_attempt(|| drop(client)).await;
     drop(lease_without_reading(&broker, broker.address, &broker.db.pool, "free", 4).await);
     eventually(PATIENCE, async || broker.db.live_leases().await == 300).await;
     lock.rollback().await.unwrap();
@@ -159,9 +151,9 @@ async fn a_lease_that_stays_locked_does_not_hold_up_a_shutdown() {
     let db = Database::fresh().await;
     let mut broker = BrokerProcess::on(&db.url).await;
     let client = lease_without_reading(&broker.client(), broker.address, &db.pool, "q", 4).await;
+    db.count_cursor_updates().await;
     let lock = lock_cursors(&db.pool).await;
-    drop(client);
-    a_moment().await;
+    db.wait_for_release_attempt(|| drop(client)).await;
     broker.terminate();
     assert!(!broker.log().contains("did not stop in time"), "{}", broker.log());
     lock.rollback().await.unwrap();

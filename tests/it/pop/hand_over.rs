@@ -4,7 +4,9 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 
 use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
-use crate::harness::{Broker, Client, Cut, Database, PATIENCE, Pop, Popped, Proxy, Road, TestBroker, eventually};
+use crate::harness::{
+    Broker, Client, Cut, Database, GUARDED_PUSH, PATIENCE, Pop, Popped, Proxy, Road, TestBroker, eventually,
+};
 
 /// Its lease outlasts the test, so a lease that nobody gives back shows as a missing message.
 fn pop() -> Pop {
@@ -25,7 +27,7 @@ async fn prepare(broker: &Client) {
 async fn park(broker: &Broker, pop: Pop) -> JoinHandle<Popped> {
     let (client, parked) = ((**broker).clone(), broker.parked());
     let popping = tokio::spawn(async move { client.pop(&pop).await });
-    eventually(PATIENCE, async || broker.parked() > parked).await;
+    broker.wait_until_idle_with(parked + 1).await;
     popping
 }
 
@@ -51,8 +53,6 @@ async fn one_transaction_stores_and_leases_unless_guarded_writes_are_off() {
     for is_guarded in [true, false] {
         let db = Database::migrated().await;
         let broker = Broker::tuned(&db.url, |config| config.push.guarded_writes = is_guarded).await;
-        // The broker invalidates its cached queues when it starts to listen, which would prevent the hand-over.
-        db.listened_to().await;
         prepare(&broker).await;
         let waiting = park(&broker, long_poll(pop().batch(2))).await;
         broker.push_ids("q", "p", ["a", "b", "c"]).await;
@@ -134,8 +134,6 @@ async fn a_locked_cursor_does_not_hold_up_the_push() {
 async fn a_push_is_repeated_without_the_lease_if_it_waits_for_the_cursor() {
     let db = Database::migrated().await;
     let broker = Broker::start(&db.url, Road::Fused).await;
-    // The broker invalidates its cached queues when it starts to listen, which would prevent the hand-over.
-    db.listened_to().await;
     prepare(&broker).await;
     let waiting = park(&broker, long_poll(pop())).await;
     db.execute(
@@ -159,12 +157,9 @@ async fn a_push_is_repeated_without_the_lease_if_it_waits_for_the_cursor() {
 async fn a_push_that_waits_for_a_lock_does_not_keep_the_pop_from_other_partitions() {
     let broker = TestBroker::start().await;
     let other = broker.another().await;
+    broker.db.synchronize(&[&broker, &other]).await;
     prepare(&broker).await;
-    let waiting = tokio::spawn({
-        let client = (*broker).clone();
-        async move { client.pop(&long_poll(pop())).await }
-    });
-    eventually(PATIENCE, async || broker.parked() == 1).await;
+    let waiting = park(&broker, long_poll(pop())).await;
     let mut holder = broker.db.pool.begin().await.unwrap();
     sqlx::query("SELECT FROM queen.log_partitions FOR UPDATE").execute(&mut *holder).await.unwrap();
     let pushing = push(&broker, "slow");
@@ -185,7 +180,7 @@ async fn a_lease_whose_response_was_lost_is_given_back() {
     let broker = Broker::start(&proxy.url, Road::Fused).await;
     prepare(&broker).await;
     let waiting = park(&broker, long_poll(pop())).await;
-    proxy.arm(Cut::After, b"COMMIT");
+    proxy.arm(Cut::After, GUARDED_PUSH);
     broker.push_ids("q", "p", ["m"]).await;
     assert!(!proxy.is_armed());
     assert_eq!(deliveries(&waiting.await.unwrap()), [("m", 1)]);

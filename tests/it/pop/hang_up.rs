@@ -8,8 +8,7 @@ use sqlx::Executor;
 use tokio::io::AsyncReadExt;
 
 use crate::harness::{
-    Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, disconnect, eventually, hang_up,
-    numbered, open,
+    Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, disconnect, eventually, hang_up, numbered, open,
 };
 
 /// A parked pop whose client has gone claims nothing.
@@ -22,9 +21,9 @@ async fn an_abandoned_parked_pop_claims_nothing() {
     for _ in 0..10 {
         parked.push(open(broker.address, request.as_bytes()).await);
     }
-    assert!(broker.pop(&Pop::queue("quiet").wait_ms(500)).await.is_empty());
+    broker.wait_until_parked(10).await;
     drop(parked);
-    assert!(broker.pop(&Pop::queue("quiet").wait_ms(500)).await.is_empty());
+    broker.wait_until_parked(0).await;
     broker.push_ids("q", "p", ["m"]).await;
     let popped = broker.pop(&Pop::queue("q").wait_ms(1000)).await;
     assert_eq!((popped.ids(), popped.messages[0].delivery_attempt), (vec!["m"], 1));
@@ -138,11 +137,7 @@ async fn a_hang_up_while_a_transaction_begins_costs_no_ack() {
     let request = format!("POST {target} HTTP/1.1\r\nHost: r\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     let client = open(broker.address, request.as_bytes()).await;
     eventually(PATIENCE, async || !wire.is_armed()).await;
-    drop(client);
-    // The broker has to notice, which nothing shows.
-    for _ in 0..10 {
-        between_attempts().await;
-    }
+    disconnect(client).await;
     wire.flow();
     // Each takes the connection that has rested longest.
     for n in 1..20 {

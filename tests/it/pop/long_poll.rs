@@ -1,6 +1,4 @@
 //! `wait=true`: what ends it, and when.
-//!
-//! A pop on a quiet queue with a short timeout serves as the clock: it lets time pass while another pop is parked.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use crate::harness::{Client, PATIENCE, Pop, Popped, TestBroker, eventually, eventually_some};
+use crate::harness::{Client, PATIENCE, Pop, Popped, TestBroker, eventually};
 
 /// Allows for a stall, but ends before a single broker rechecks a leased or delayed partition, which it does after five seconds.
 const WAKE_UP_MAX: Duration = Duration::from_secs(3);
@@ -20,11 +18,6 @@ fn park(client: &Client, pop: Pop) -> JoinHandle<(Popped, Instant)> {
         let popped = client.pop(&pop).await;
         (popped, Instant::now())
     })
-}
-
-/// Lets the parked pops settle: longer than the first fallback intervals.
-async fn settle(client: &Client) {
-    assert!(client.pop(&Pop::queue("a quiet queue").wait_ms(700)).await.is_empty());
 }
 
 /// The deadline: not before it, and not long after it.
@@ -82,7 +75,7 @@ async fn a_push_wakes_every_kind_of_pop() {
     ] {
         println!("{}", pop.target());
         let parked = park(&broker, pop.wait_ms(20_000).auto_ack());
-        settle(&broker).await;
+        broker.wait_until_parked(1).await;
         let id = uuid::Uuid::new_v4().to_string();
         broker.push_ids(queue, partition, [&id]).await;
         let pushed = Instant::now();
@@ -100,7 +93,7 @@ async fn waking_takes_milliseconds() {
     let mut latencies = Vec::new();
     for round in 0..5 {
         let parked = park(&broker, Pop::queue("q").wait_ms(20_000).auto_ack());
-        settle(&broker).await;
+        broker.wait_until_parked(1).await;
         broker.push_ids("q", "p", [format!("m{round}")]).await;
         let pushed = Instant::now();
         let (popped, answered) = parked.await.unwrap();
@@ -120,7 +113,7 @@ async fn an_ack_or_nack_wakes_the_next_worker() {
         let first = broker.pop(&Pop::queue(status).group("g").all().batch(1)).await;
         assert_eq!(first.ids(), ["a"]);
         let parked = park(&broker, Pop::queue(status).group("g").batch(1).wait_ms(20_000));
-        settle(&broker).await;
+        broker.wait_until_parked(1).await;
         assert!(!parked.is_finished(), "{status}: the lease holds");
         broker.ack("g", first.items(status)).await;
         let acked = Instant::now();
@@ -181,7 +174,7 @@ async fn one_message_wakes_many_and_serves_one() {
     let broker = TestBroker::start().await;
     let asked = Instant::now();
     let parked: Vec<_> = (0..20).map(|_| park(&broker, Pop::queue("q").wait_ms(5000))).collect();
-    settle(&broker).await;
+    broker.wait_until_parked(20).await;
     broker.push_ids("q", "p", ["m"]).await;
     let answers: Vec<_> = join_all(parked).await.into_iter().map(Result::unwrap).collect();
     let served: Vec<_> = answers.iter().filter(|(popped, _)| !popped.is_empty()).collect();
@@ -198,7 +191,7 @@ async fn one_message_wakes_many_and_serves_one() {
 async fn one_push_serves_as_many_workers_as_partitions() {
     let broker = TestBroker::start().await;
     let parked: Vec<_> = (0..8).map(|_| park(&broker, Pop::queue("q").wait_ms(20_000))).collect();
-    settle(&broker).await;
+    broker.wait_until_parked(8).await;
     let items: Vec<_> = (0..8).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect();
     broker.push(json!(items)).await;
     let mut seen: Vec<String> = join_all(parked).await.into_iter().map(|answer| answer.unwrap().0.partition).collect();
@@ -213,7 +206,7 @@ async fn parked_pops_hold_no_connection() {
     let parked: Vec<_> = (0..200)
         .map(|n| park(&broker, Pop::queue(&format!("idle{}", n % 10)).group(&format!("g{n}")).wait_ms(10_000)))
         .collect();
-    settle(&broker).await;
+    broker.wait_until_parked(200).await;
     for n in 0..20 {
         broker.push_ids("busy", "p", [format!("m{n}")]).await;
         assert_eq!(broker.pop(&Pop::queue("busy").auto_ack()).await.messages.len(), 1);
@@ -231,9 +224,9 @@ async fn a_pop_parked_on_a_deleted_queue_sees_the_new_one() {
     broker.push_ids("q", "p", ["old"]).await;
     broker.pop(&Pop::queue("q").auto_ack()).await;
     let parked = park(&broker, Pop::queue("q").wait_ms(20_000));
-    settle(&broker).await;
+    broker.wait_until_parked(1).await;
     broker.delete_queue("q").await;
-    settle(&broker).await;
+    broker.wait_until_queue_is_awaited("q").await;
     assert!(!parked.is_finished());
     broker.push_ids("q", "p", ["new"]).await;
     let (popped, _) = tokio::time::timeout(PATIENCE, parked).await.unwrap().unwrap();
@@ -261,8 +254,7 @@ async fn a_graceful_stop_answers_parked_pops() {
     let parked = tokio::spawn(async move {
         client.try_send(reqwest::Method::GET, &Pop::queue("q").wait_ms(30_000).target(), None).await
     });
-    eventually_some(PATIENCE, async || broker.db.queue_names().await.pop()).await;
-    settle(&broker).await;
+    other.wait_until_parked(1).await;
     let start = Instant::now();
     other.stop().await;
     let reply = parked.await.unwrap().expect("an answer, not a broken connection");

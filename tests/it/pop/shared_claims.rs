@@ -8,12 +8,6 @@ use serde_json::{Value, json};
 
 use crate::harness::{Broker, Client, Database, PATIENCE, Pop, TestBroker, eventually, hang_up, numbered};
 
-async fn parked(client: &Client) -> f64 {
-    let text = client.get("/metrics/prometheus").await.expect(200).text;
-    let line = text.lines().find(|line| line.starts_with("queen_parked_long_polls ")).expect("the gauge");
-    line.rsplit(' ').next().unwrap().parse().unwrap()
-}
-
 /// Of many pops on one named partition one gets the lease; the others wait and hold nobody else up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crowd_on_one_partition_holds_no_other_pop_up() {
@@ -36,7 +30,7 @@ async fn a_crowd_on_one_partition_holds_no_other_pop_up() {
     crowd.iter().for_each(|pop| pop.abort());
     let served: Vec<usize> = join_all(crowd).await.into_iter().flatten().map(|popped| popped.messages.len()).collect();
     assert_eq!(served, [1], "one lease");
-    eventually(PATIENCE, async || parked(&broker).await == 0.0).await;
+    broker.wait_until_parked(0).await;
 }
 
 /// I15: clients that hang up anywhere between claim and answer leave a lease at most for its time, and nothing parked.
@@ -53,7 +47,7 @@ async fn hang_ups_in_a_fused_claim_leak_nothing() {
         let targets = [named.target(), wide.target(), idle.target()];
         join_all((0..45).map(|n| hang_up(broker.address, &targets[n % 3]))).await;
     }
-    eventually(PATIENCE, async || parked(&broker).await == 0.0).await;
+    broker.wait_until_parked(0).await;
     let mut seen: BTreeMap<String, Vec<String>> = BTreeMap::new();
     eventually(PATIENCE, async || {
         let popped = broker.pop(&Pop::queue("q").group("g").all().batch(50).partitions(30)).await;
@@ -83,7 +77,7 @@ async fn batches_across_cached_and_uncached_segments_are_whole() {
         };
         expected.extend(ids);
     }
-    for (reader, batch) in [(&*a, 1), (&*a, 4), (&*a, 7), (&*b, 5), (&*b, 100)] {
+    for (reader, batch) in [(&**a, 1), (&**a, 4), (&**a, 7), (&*b, 5), (&*b, 100)] {
         let group = format!("g{batch}");
         let mut seen = Vec::new();
         while seen.len() < expected.len() {

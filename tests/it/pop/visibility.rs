@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use serde_json::json;
 
-use crate::harness::{PATIENCE, Pop, TestBroker, eventually, numbered};
+use crate::harness::{PATIENCE, Pop, TestBroker, eventually, let_time_pass, numbered};
 
 fn every_route(group: &str) -> [Pop; 3] {
     [Pop::queue("ns.q"), Pop::partition("ns.q", "p"), Pop::discover().set("namespace", "ns")]
@@ -128,7 +128,9 @@ async fn min_pop_wait_gathers_an_under_full_batch() {
     let client = broker.clone();
     let start = Instant::now();
     let parked = tokio::spawn(async move { client.pop(&Pop::queue("q").batch(3).wait_ms(30_000)).await });
-    assert!(broker.pop(&Pop::queue("quiet").wait_ms(500)).await.is_empty());
+    eventually(PATIENCE, async || broker.internals().gauges().ready_entries == 1).await;
+    // A part of `minPopWaitTime` passes.
+    let_time_pass(Duration::from_millis(500)).await;
     assert!(!parked.is_finished());
     assert_eq!(broker.db.live_leases().await, 0, "no lease while it gathers");
     broker.push_ids("q", "p", ["b"]).await;

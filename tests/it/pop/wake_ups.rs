@@ -7,7 +7,8 @@ use sqlx::Executor;
 use tokio::io::AsyncReadExt;
 
 use crate::harness::{
-    BrokerProcess, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, numbered, open, start_long_polls,
+    BrokerProcess, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, disconnect, eventually, numbered, open,
+    start_long_polls,
 };
 
 /// The only claim worker is busy while a message comes. The pop that is woken for it hangs up before its turn: another one gets
@@ -40,9 +41,9 @@ async fn who_hangs_up_before_its_turn_passes_its_wake_up_on() {
         broker.push_ids(&queue, "p", ["new"]).await;
         eventually(PATIENCE, async || broker.parked() < 3).await;
         let mut left = parked.remove(stays);
-        drop(parked);
-        // The ends of the others have arrived when a request that comes later is answered.
-        assert!(broker.pop(&Pop::queue("quiet").group("g")).await.is_empty());
+        for client in parked {
+            disconnect(client).await;
+        }
         lock.rollback().await.unwrap();
         for pop in busy {
             pop.await.unwrap();
@@ -61,7 +62,11 @@ async fn what_an_answer_cut_off_comes_after_its_ack() {
     broker.push_ids("q", "p", ["before"]).await;
     let before = broker.pop(&Pop::queue("q").group("g").all()).await;
     broker.ack("g", before.items("completed")).await;
-    assert!(broker.pop(&Pop::queue("q").group("g").wait_ms(500)).await.is_empty());
+    eventually(PATIENCE, async || {
+        assert!(broker.pop(&Pop::queue("q").group("g")).await.is_empty());
+        broker.internals().gauges().ready_entries == 0
+    })
+    .await;
     let big = "x".repeat(25 << 20);
     for n in 0..3 {
         let item = json!({ "queue": "q", "partition": "p", "transactionId": format!("m{n}"), "payload": big });
@@ -84,8 +89,7 @@ async fn who_waits_by_name_hears_of_a_queue_made_again() {
     let parked = tokio::spawn(async move { client.pop(&pop).await });
     eventually(PATIENCE, async || broker.parked() == 1).await;
     broker.delete_queue("q").await;
-    // It has looked for the queue, and waits again.
-    assert!(broker.pop(&Pop::queue("quiet").wait_ms(500)).await.is_empty());
+    broker.wait_until_queue_is_awaited("q").await;
     broker.push_ids("q", "p", ["new"]).await;
     let popped = tokio::time::timeout(Duration::from_secs(15), parked).await.expect("served").unwrap();
     assert_eq!(popped.ids(), ["new"]);
@@ -122,13 +126,13 @@ async fn who_waits_for_a_partition_is_woken_by_that_one_alone() {
     eventually(PATIENCE, async || broker.parked() == CROWD).await;
     let before = broker.db.commits().await;
     for n in 0..40 {
-        let pusher = if n % 2 == 0 { &*broker } else { &*other };
+        let pusher = if n % 2 == 0 { &**broker } else { &*other };
         pusher.push_ids("q", "busy", [format!("m{n}")]).await;
     }
     let commits = broker.db.commits().await - before;
     assert!(commits < 1_000, "{commits} commits for 40 pushes beside {CROWD} pops that wait for something else");
     for (n, reply) in crowd.into_iter().enumerate() {
-        let pusher = if n % 2 == 0 { &*broker } else { &*other };
+        let pusher = if n % 2 == 0 { &**broker } else { &*other };
         pusher.push_ids("q", &format!("reply {n}"), [format!("r{n}")]).await;
         let popped = tokio::time::timeout(PATIENCE, reply).await.expect("served").unwrap();
         assert_eq!(popped.ids(), [format!("r{n}")]);

@@ -4,7 +4,8 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::harness::{Broker, Cut, Database, PATIENCE, Proxy, Road, eventually, numbered};
+use super::lost_responses::{assert_stored_by_the_cut_session, record_writers};
+use crate::harness::{Broker, Cut, Database, GUARDED_PUSH, PATIENCE, Proxy, Road, eventually, numbered};
 
 fn item(partition: &str, id: &str) -> Value {
     json!({ "queue": "q", "partition": partition, "transactionId": id, "payload": 1 })
@@ -30,8 +31,10 @@ async fn generated_ids_need_no_cache_and_are_still_stored_once() {
     let stored = push().await;
     assert_eq!(proxy.message_statements() - before, 1);
 
-    proxy.arm(Cut::After, b"COMMIT");
+    record_writers(&db).await;
+    proxy.arm(Cut::After, GUARDED_PUSH);
     assert_eq!(push().await.offset, Some(2));
+    assert_stored_by_the_cut_session(&db, 2).await;
     for broker in [&broker, &Broker::start(&db.url, Road::Fused).await] {
         assert_eq!(broker.push(json!([item("p", &stored.transaction_id)])).await[0].status, "duplicate");
     }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Broker, BrokerProcess, Client, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually,
+    Broker, BrokerProcess, Client, Cut, Database, GUARDED_PUSH, PATIENCE, Pop, Proxy, Road, TestBroker, eventually,
 };
 
 fn item(id: &str) -> Value {
@@ -78,7 +78,7 @@ async fn a_statement_that_arrives_after_its_retry_stores_nothing() {
     let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
     broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
     broker.push_ids("q", "p", ["before"]).await;
-    proxy.arm(Cut::Late, b"COMMIT");
+    proxy.arm(Cut::Late, GUARDED_PUSH);
     let told = broker.push(item("m")).await.remove(0);
     assert!(matches!(told.status.as_str(), "queued" | "buffered"), "{told:?}");
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
@@ -92,7 +92,7 @@ async fn a_late_statement_does_not_create_its_partition_again() {
     let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
     broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
     broker.push_ids("q", "other", ["before"]).await;
-    proxy.arm(Cut::Late, b"COMMIT");
+    proxy.arm(Cut::Late, GUARDED_PUSH);
     broker.push(item("m")).await;
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(0)).await;
     proxy.deliver_late().await;

@@ -5,6 +5,7 @@ mod caches;
 mod dedup;
 mod guarded;
 mod limits;
+mod lost_responses;
 mod new_partitions;
 mod payloads;
 mod results;

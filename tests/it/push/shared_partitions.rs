@@ -4,11 +4,11 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::harness::{Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, eventually, numbered};
+use super::lost_responses::{assert_stored_by_the_cut_session, record_writers};
+use crate::harness::{Broker, Cut, Database, GUARDED_PUSH, PATIENCE, Pop, Proxy, Road, eventually, numbered};
 
 /// The offset of the first message after [`in_turn`].
 const START: i64 = 6;
-/// The proxy recognizes a push by this text.
 const PAYLOAD: &str = "a pushed payload";
 
 /// Two brokers that have written to one partition in turn. The first uses the proxy, and the second wrote last.
@@ -18,6 +18,7 @@ async fn in_turn(options: Value) -> (Database, Proxy, Broker, Broker) {
     let broker = Broker::start(&proxy.url, Road::Fused).await;
     let other = Broker::start(&db.url, Road::Fused).await;
     broker.configure("q", options).await;
+    db.synchronize(&[&broker, &other]).await;
     for n in 0..START / 2 {
         broker.push_ids("q", "p", [format!("own{n}")]).await;
         other.push_ids("q", "p", [format!("other{n}")]).await;
@@ -107,6 +108,7 @@ async fn concurrent_producers_on_two_brokers_store_each_id_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_response_or_a_late_statement_stores_nothing_twice_without_deduplication() {
     let (db, proxy, broker, other) = in_turn(json!({ "dedupWindowSeconds": 0 })).await;
+    record_writers(&db).await;
     let cases = [
         (Cut::After, items(&["a"])),
         (Cut::After, without_id()),
@@ -120,13 +122,16 @@ async fn a_lost_response_or_a_late_statement_stores_nothing_twice_without_dedupl
                          last_id = '7fffffff-0000-7000-8000-000000000000'";
             db.execute(ahead).await;
         }
-        proxy.arm(cut, PAYLOAD.as_bytes());
+        proxy.arm(cut, GUARDED_PUSH);
         let result = broker.push(item).await.remove(0);
+        assert!(!proxy.is_armed(), "the push met the cut");
         assert!(result.offset == Some(offset) || result.status == "buffered", "{result:?}");
         eventually(PATIENCE, async || db.last_offset("q", "p").await == Some(offset)).await;
         if cut == Cut::Late {
             db.execute("UPDATE queen.log_partitions SET last_id = '00000000-0000-7000-8000-000000000000'").await;
             proxy.deliver_late().await;
+        } else {
+            assert_stored_by_the_cut_session(&db, offset).await;
         }
         assert_eq!(other.push(without_id()).await[0].offset, Some(offset + 1), "{cut:?}");
     }

@@ -32,7 +32,7 @@ struct Shared {
     go: Notify,
 }
 
-/// See the module.
+/// Dropping the proxy fails the test if a cut has not happened.
 pub struct Proxy {
     shared: Arc<Shared>,
 }
@@ -65,14 +65,16 @@ impl Proxy {
         (Proxy { shared }, through)
     }
 
-    /// What happens to the next executions, one after the other.
+    /// What happens to the next executions, one after the other. The earlier cuts must have happened.
     pub fn next(&self, cuts: &[Cut]) {
+        assert_eq!(self.cancel_cuts(), 0, "cuts that have not happened");
         self.shared.plan.lock().unwrap().cuts = cuts.iter().rev().copied().collect();
     }
 
-    /// Cancels what was to happen to later executions.
-    pub fn forgive(&self) {
-        self.shared.plan.lock().unwrap().cuts.clear();
+    /// Cancels the remaining cuts, and returns their number.
+    #[must_use]
+    pub fn cancel_cuts(&self) -> usize {
+        std::mem::take(&mut self.shared.plan.lock().unwrap().cuts).len()
     }
 
     /// Whether new connections are refused from now on.
@@ -88,6 +90,12 @@ impl Proxy {
     /// Lets go what is held back.
     pub fn let_go(&self) {
         self.shared.go.notify_waiters();
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        assert!(std::thread::panicking() || self.cancel_cuts() == 0, "a cut has not happened");
     }
 }
 

@@ -132,17 +132,18 @@ async fn stored_everywhere(broker: &TestBroker, queue: &str) -> usize {
 async fn a_replay_wakes_waiting_pops_on_every_broker() {
     let a = TestBroker::start().await;
     let b = a.another().await;
-    for (nth, client) in [(*a).clone(), (*b).clone()].into_iter().enumerate() {
+    a.db.synchronize(&[&a, &b]).await;
+    for (nth, client) in [&*a, &b].into_iter().enumerate() {
         let queue = format!("q{nth}");
         give_up(&a, &queue, "p", "g", &["m"]).await;
         let row = row_id(&a, "m").await;
         let waiting = {
-            let (client, queue) = (client.clone(), queue.clone());
+            let (client, queue) = ((*client).clone(), queue.clone());
             tokio::spawn(
                 async move { (client.pop(&Pop::queue(&queue).group("g").wait_ms(20_000)).await, Instant::now()) },
             )
         };
-        assert!(client.pop(&Pop::queue("quiet").wait_ms(400)).await.is_empty(), "the pop parks meanwhile");
+        client.wait_until_parked(1).await;
         let sent = Instant::now();
         replay(&a, &row).await.expect(200);
         let (popped, at) = waiting.await.unwrap();

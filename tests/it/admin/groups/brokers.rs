@@ -13,10 +13,10 @@ async fn a_seek_on_one_is_popped_on_the_other() {
     for lane in 0..10 {
         a.push_ids("q", &format!("p{lane}"), [format!("m{lane}")]).await;
     }
-    for client in [&*a, &*b] {
+    for client in [&**a, &*b] {
         drain(client, "q", GROUP).await;
     }
-    for (seeker, reader) in [(&*a, &*b), (&*b, &*a), (&*a, &*a)] {
+    for (seeker, reader) in [(&**a, &*b), (&*b, &**a), (&**a, &**a)] {
         assert_eq!(seek(seeker, GROUP, "q", beginning()).await, 10);
         let (start, mut count) = (Instant::now(), 0);
         eventually(PATIENCE, async || {
@@ -33,20 +33,21 @@ async fn a_seek_on_one_is_popped_on_the_other() {
 async fn a_seek_wakes_pops_that_wait_on_either_broker() {
     let a = TestBroker::start().await;
     let b = a.another().await;
+    a.db.synchronize(&[&a, &b]).await;
     a.push_ids("ns.task", "p", ["m0", "m1"]).await;
     drain(&a, "ns.task", GROUP).await;
     for by_partition in [false, true] {
-        for client in [(*a).clone(), (*b).clone()] {
+        for client in [&*a, &b] {
             for pop in [
                 Pop::queue("ns.task").group(GROUP),
                 Pop::partition("ns.task", "p").group(GROUP),
                 Pop::discover().set("namespace", "ns").group(GROUP),
             ] {
                 let waiting = {
-                    let (client, pop) = (client.clone(), pop.batch(10).wait_ms(20_000));
+                    let (client, pop) = ((*client).clone(), pop.batch(10).wait_ms(20_000));
                     tokio::spawn(async move { (client.pop(&pop).await, Instant::now()) })
                 };
-                assert!(client.pop(&Pop::queue("quiet").wait_ms(300)).await.is_empty(), "it parks meanwhile");
+                client.wait_until_parked(1).await;
                 assert!(!waiting.is_finished());
                 let sent = Instant::now();
                 if by_partition {
@@ -78,7 +79,7 @@ async fn a_lease_of_one_is_void_after_a_seek_on_the_other() {
             seek(&b, GROUP, "q", beginning()).await;
         }
         // At once, before any word of it can have come; and again.
-        for client in [&*a, &*b, &*a] {
+        for client in [&**a, &*b, &**a] {
             let results = client.ack(GROUP, popped.items("completed")).await;
             assert!(results.iter().all(|r| r.error.as_deref() == Some(STALE)), "{results:?}");
         }
@@ -104,7 +105,7 @@ async fn after_a_seek_to_the_end_the_next_message_is_delivered_everywhere() {
     seek(&a, GROUP, "q", end()).await;
     let client = (*b).clone();
     let waiting = tokio::spawn(async move { client.pop(&Pop::queue("q").group(GROUP).wait_ms(20_000)).await });
-    assert!(b.pop(&Pop::queue("quiet").wait_ms(300)).await.is_empty());
+    b.wait_until_parked(1).await;
     let start = Instant::now();
     a.push_ids("q", "p", ["m1"]).await;
     assert_eq!(waiting.await.unwrap().ids(), ["m1"]);
@@ -157,7 +158,7 @@ async fn a_deletion_that_nobody_was_told_of_is_found_out() {
     let client = (*broker).clone();
     let waiting =
         tokio::spawn(async move { client.pop(&Pop::queue("q").group(GROUP).all().batch(10).wait_ms(20_000)).await });
-    assert!(broker.pop(&Pop::queue("quiet").wait_ms(300)).await.is_empty());
+    broker.wait_until_parked(1).await;
     broker.push_ids("q", "p", ["m1"]).await;
     let start = Instant::now();
     assert_eq!(waiting.await.unwrap().ids(), ["m0", "m1"], "a first contact");

@@ -132,7 +132,7 @@ async fn a_parked_pop_becomes_the_first_contact() {
         assert_eq!(held.ids(), ["m0"]);
         let client = (*broker).clone();
         let parked = tokio::spawn(async move { client.pop(&pop).await });
-        assert!(broker.pop(&Pop::queue("quiet").wait_ms(300)).await.is_empty(), "it parks meanwhile");
+        broker.wait_until_parked(1).await;
         assert!(!parked.is_finished());
         assert_eq!(delete_group(&broker, GROUP, None, "").await, 1);
         let popped = tokio::time::timeout(Duration::from_secs(3), parked).await.expect("woken").unwrap();
@@ -169,7 +169,7 @@ async fn a_group_under_fire_stays_whole() {
     }
     let pops = async {
         for round in 0..60 {
-            let client = if round % 2 == 0 { &*broker } else { &*other };
+            let client = if round % 2 == 0 { &**broker } else { &*other };
             let popped = client.pop(&Pop::queue("q").group(GROUP).all().batch(4).partitions(3).lease(1)).await;
             client.ack(GROUP, popped.items("completed")).await;
         }
@@ -198,7 +198,7 @@ async fn a_group_under_fire_stays_whole() {
     .unwrap();
     assert_eq!(orphans, 0);
     delete_group(&broker, GROUP, None, "").await;
-    for client in [&*broker, &*other] {
+    for client in [&**broker, &*other] {
         let mut ids = Vec::new();
         eventually(PATIENCE, async || {
             ids.extend(drain(client, "q", GROUP).await);

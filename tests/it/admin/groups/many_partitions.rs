@@ -6,7 +6,7 @@ use serde_json::Value;
 use sqlx::Executor;
 
 use super::{GROUP, beginning, delete_group, end, group_path, seek, seek_partition, seek_reply};
-use crate::harness::{PATIENCE, Pop, Road, TestBroker, between_attempts, eventually};
+use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, let_time_pass};
 
 const PARTITIONS: i64 = 12_000;
 
@@ -126,7 +126,7 @@ async fn of_two_seeks_of_a_partition_whose_cursor_is_held_the_later_one_stands()
     let target = format!("/api/v1/consumer-groups/{GROUP}/queues/q/partitions/a/seek");
     let waiting = async |seeks| eventually(PATIENCE, async || broker.db.lock_waits("%").await >= seeks).await;
     // Were they to take turns, who comes last would depend on the moment.
-    for pauses in [5, 10, 15, 20] {
+    for held_ms in [75, 150, 225, 300] {
         let mut held = broker.db.pool.begin().await.unwrap();
         held.execute("SELECT FROM queen.log_consumers FOR UPDATE").await.unwrap();
         let behind = async |seeks, to| {
@@ -135,9 +135,8 @@ async fn of_two_seeks_of_a_partition_whose_cursor_is_held_the_later_one_stands()
         };
         let release = async {
             waiting(2).await;
-            for _ in 0..pauses {
-                between_attempts().await;
-            }
+            // The order must hold however long the seeks have waited.
+            let_time_pass(Duration::from_millis(held_ms)).await;
             held.rollback().await.unwrap();
         };
         tokio::join!(behind(0, end()), behind(1, beginning()), release);

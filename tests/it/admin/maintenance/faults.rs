@@ -63,8 +63,6 @@ async fn records_wait_for_a_key_that_is_missing_for_a_while() {
     };
     let item = |id: &str| json!({ "queue": "secret", "partition": "p", "transactionId": id, "payload": id });
     let broker = TestBroker::tuned(Road::Fused, with(Some("ab".repeat(32)))).await;
-    // Payloads of a queue that the broker does not know would be sealed too.
-    broker.db.listened_to().await;
     broker.configure("secret", json!({ "encryptionEnabled": true })).await;
     broker.configure("q", json!({})).await;
     push_mode(&broker, true).await;
@@ -95,8 +93,6 @@ async fn records_wait_for_a_key_that_is_missing_for_a_while() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_cannot_be_spooled_fails_alone() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.spool.mib_max = 1).await;
-    // Options that were cached before would be unknown again, and their messages sealed instead of refused.
-    broker.db.listened_to().await;
     broker.configure("secret", json!({ "encryptionEnabled": true })).await;
     push_mode(&broker, true).await;
     let item = |queue: &str, partition: &str, payload: &str| json!({ "queue": queue, "partition": partition, "payload": payload });
@@ -155,8 +151,6 @@ async fn a_damaged_record_takes_no_other_with_it() {
 async fn a_record_that_is_refused_for_good_is_put_aside_alone() {
     let dir = TempDir::with_prefix("regent-it-spool-").unwrap();
     let broker = spooling(dir.path()).await;
-    // Of a queue that the broker does not know, the payload would be sealed.
-    broker.db.listened_to().await;
     broker.configure("q", json!({})).await;
     // Of a batch, only the sum shows.
     broker

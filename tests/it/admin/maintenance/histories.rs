@@ -100,7 +100,7 @@ impl History {
                 self.story.push("the broker is started again".into());
                 return true;
             }
-            4 if !self.is_away => {
+            4 if !self.is_away && !proxy.is_armed() => {
                 self.story.push("the next commit's answer is lost".into());
                 proxy.arm(Cut::After, b"COMMIT");
             }
@@ -110,12 +110,20 @@ impl History {
         false
     }
 
-    /// Ends the outage and the maintenance mode, and waits until the spool is empty.
+    /// Ends the outage and the maintenance mode, pushes until a pending fault has fired, and waits until the spool is empty.
     async fn recover(&mut self, broker: &Client, proxy: &Proxy) {
         proxy.come_back();
         self.is_away = false;
         eventually(PATIENCE, || broker.is_healthy()).await;
         push_mode(broker, false).await;
+        drained(broker).await;
+        eventually(3 * PATIENCE, async || {
+            if proxy.is_armed() {
+                self.push(broker).await;
+            }
+            !proxy.is_armed()
+        })
+        .await;
         drained(broker).await;
     }
 
@@ -142,7 +150,6 @@ impl History {
             }
         }
         self.recover(broker, &node.proxy).await;
-        node.proxy.disarm();
         deployment.wait_until_served().await;
         self.check(deployment.clients().last().unwrap()).await;
     }

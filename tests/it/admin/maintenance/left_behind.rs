@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::faults::{files, ids, spooled};
 use super::{drained, modes, push_mode};
-use crate::harness::{Client, PATIENCE, Pop, TestBroker, between_attempts, eventually};
+use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually};
 
 /// Messages of this size are refused, and nothing says that it will stay so.
 const LARGE: usize = 100_001;
@@ -71,13 +71,13 @@ async fn a_partition_that_is_held_up_fills_one_file() {
     spool_large(&broker).await;
     push_mode(&broker, false).await;
     eventually(PATIENCE, async || modes(&broker).await["bufferStats"]["held"]["partitions"] == 1).await;
+    let drain_passes = async || broker.metric(r#"regent_loop_passes_total{loop="spool_drain",result="done"}"#).await;
     for _ in 0..10 {
         spool_large(&broker).await;
         // Others are stored meanwhile.
         assert_eq!(super::push(&broker, "p", ["a"]).await.len(), 1);
-        for _ in 0..6 {
-            between_attempts().await;
-        }
+        let before = drain_passes().await;
+        eventually(PATIENCE, async || drain_passes().await > before).await;
     }
     assert_eq!(files(dir.path()).len(), 1);
     refuse_nothing(&first).await;
