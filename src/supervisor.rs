@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -28,6 +29,16 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 /// A closure that starts a background task. It is boxed so that the restart loop is compiled only once.
 type StartTask = Box<dyn FnMut(CancellationToken) -> BoxFuture<'static, Result<(), String>> + Send>;
 
+/// A closure that starts one pass of a periodic task.
+type StartPass = Box<dyn FnMut() -> BoxFuture<'static, Result<(), String>> + Send>;
+
+/// The callers of [`Supervisor::run_now`] that wait for the next pass of one periodic task.
+#[derive(Debug, Default)]
+struct PassRequests {
+    arrived: Notify,
+    waiting: Mutex<Vec<oneshot::Sender<Result<(), String>>>>,
+}
+
 /// Runs background tasks, and restarts them when they crash.
 #[derive(Debug, Clone)]
 pub struct Supervisor {
@@ -38,6 +49,7 @@ pub struct Supervisor {
     tasks: TaskTracker,
     restarts: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     running: Arc<Mutex<BTreeMap<&'static str, u64>>>,
+    periodic: Arc<Mutex<BTreeMap<&'static str, Arc<PassRequests>>>>,
 }
 
 impl Supervisor {
@@ -49,6 +61,7 @@ impl Supervisor {
             tasks: TaskTracker::new(),
             restarts: Arc::new(Mutex::new(BTreeMap::new())),
             running: Arc::new(Mutex::new(BTreeMap::new())),
+            periodic: Arc::default(),
         }
     }
 
@@ -111,19 +124,23 @@ impl Supervisor {
         E: Display + Send + 'static,
     {
         let handle = handle.clone();
-        self.spawn(name, move |stop| {
-            let (handle, pass) = (handle.clone(), pass.clone());
-            async move {
-                while stop.run_until_cancelled(sleep(interval)).await.is_some() {
-                    let Some(done) = stop.run_until_cancelled(pinning::scope(None, pass(handle.clone()))).await else { break };
-                    count_pass(name, done.is_ok());
-                    if let Err(error) = done {
-                        tracing::warn!(task = name, %error, "background task failed; it will run again at its next interval");
-                    }
-                }
-                Ok::<(), E>(())
-            }
-        });
+        let start_pass = move || pass(handle.clone()).map_err(|error| error.to_string()).boxed();
+        let requests = Arc::<PassRequests>::default();
+        self.periodic.lock().insert(name, requests.clone());
+        self.supervise(
+            name,
+            Box::new(move |stop| repeat(name, interval, requests.clone(), Box::new(start_pass.clone()), stop).boxed()),
+        );
+    }
+
+    /// Makes a task of [`Supervisor::repeat`] start a pass without waiting for its interval, and returns the result of
+    /// that pass. A pass that is already running ends first. Returns `None` if there is no such task, or if it has stopped.
+    pub async fn run_now(&self, name: &str) -> Option<Result<(), String>> {
+        let requests = self.periodic.lock().get(name)?.clone();
+        let (sender, result) = oneshot::channel();
+        requests.waiting.lock().push(sender);
+        requests.arrived.notify_one();
+        self.stopping.run_until_cancelled(result).await?.ok()
     }
 
     async fn keep_running(&self, name: &'static str, mut start: StartTask) {
@@ -191,6 +208,27 @@ impl Supervisor {
         self.tasks.wait().await;
         late
     }
+}
+
+async fn repeat(
+    name: &'static str,
+    interval: Duration,
+    requests: Arc<PassRequests>,
+    mut start_pass: StartPass,
+    stop: CancellationToken,
+) -> Result<(), String> {
+    while stop.run_until_cancelled(timeout(interval, requests.arrived.notified())).await.is_some() {
+        let waiting = std::mem::take(&mut *requests.waiting.lock());
+        let Some(done) = stop.run_until_cancelled(pinning::scope(None, start_pass())).await else { break };
+        count_pass(name, done.is_ok());
+        if let Err(error) = &done {
+            tracing::warn!(task = name, %error, "background task failed; it will run again at its next interval");
+        }
+        for caller in waiting {
+            let _ = caller.send(done.clone());
+        }
+    }
+    Ok(())
 }
 
 /// Counts one run of a periodic task in the metrics, as successful (`done`) or failed.

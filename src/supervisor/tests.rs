@@ -102,3 +102,18 @@ async fn a_forced_shutdown_drops_the_tasks() {
     shutdown.force();
     assert!(supervisor.stop(Duration::from_secs(60)).await.is_empty());
 }
+
+#[tokio::test]
+async fn a_periodic_task_runs_on_request_and_reports_its_result() {
+    let supervisor = Supervisor::new(&Shutdown::new());
+    let passes = Arc::new(AtomicU32::new(0));
+    supervisor.repeat("daily", Duration::from_secs(86_400), &passes, |passes| async move {
+        if passes.fetch_add(1, Ordering::SeqCst) == 0 { Ok(()) } else { Err("second") }
+    });
+    assert_eq!(supervisor.run_now("daily").await, Some(Ok(())));
+    assert_eq!(supervisor.run_now("daily").await, Some(Err("second".to_owned())));
+    assert_eq!(supervisor.run_now("hourly").await, None);
+    supervisor.stop(Duration::from_secs(5)).await;
+    assert_eq!(supervisor.run_now("daily").await, None);
+    assert_eq!(passes.load(Ordering::SeqCst), 2);
+}
