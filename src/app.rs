@@ -25,6 +25,7 @@ use crate::shutdown::Shutdown;
 use crate::store::database::connector::{Connector, SettingError, Source};
 use crate::store::database::migrate::{self, SchemaError};
 use crate::store::database::pool::{self, Limits, Pool};
+use crate::store::database::session_source::SessionSource;
 use crate::store::database::tls::TlsSettings;
 use crate::store::{Generation, Store, StoreError};
 use crate::supervisor::Supervisor;
@@ -84,8 +85,23 @@ struct Pools {
     main: Pool,
     claims: Pool,
     generation: Generation,
-    /// Whether this broker may apply migrations to the database.
-    apply_schema: bool,
+    schema: SchemaStep,
+}
+
+/// What a starting broker does about the database's schema.
+#[derive(Clone, Copy, Debug)]
+enum SchemaStep {
+    Apply,
+    Verify,
+    /// The caller has migrated the database.
+    Skip,
+}
+
+/// The sources of the sessions in a broker's two pools.
+#[derive(Clone)]
+pub struct SessionSources {
+    pub main: Arc<dyn SessionSource>,
+    pub claims: Arc<dyn SessionSource>,
 }
 
 impl App {
@@ -97,8 +113,18 @@ impl App {
     /// Starts a broker that runs until `shutdown` begins. If the database is temporarily unavailable, the HTTP server
     /// starts anyway and the broker keeps trying to connect. Returns an error if the database is permanently unusable.
     pub async fn start_with(config: Config, shutdown: Shutdown) -> Result<App, StartError> {
+        App::launch(config, shutdown, None).await
+    }
+
+    /// Like [`App::start`], with sessions that earlier brokers may have used. The database must be migrated, and must
+    /// not be behind a pooler.
+    pub async fn start_warm(config: Config, sessions: SessionSources) -> Result<App, StartError> {
+        App::launch(config, Shutdown::new(), Some(sessions)).await
+    }
+
+    async fn launch(config: Config, shutdown: Shutdown, sessions: Option<SessionSources>) -> Result<App, StartError> {
         let metrics = install_metrics()?;
-        let pools = open_pools(&config)?;
+        let pools = open_pools(&config, sessions)?;
         let supervisor = Supervisor::new(&shutdown);
         spawn_metrics_upkeep(&supervisor, &metrics);
         let broker = Arc::new(OnceLock::new());
@@ -183,6 +209,11 @@ impl App {
         self.broker.get()
     }
 
+    /// Runs a periodic background task now; see [`Supervisor::run_now`].
+    pub async fn run_now(&self, task: &str) -> Option<Result<(), String>> {
+        self.supervisor.run_now(task).await
+    }
+
     /// Waits for the shutdown signal, then stops the broker gracefully. Returns an error if the shutdown began because
     /// the database, unreachable at startup, turned out to be unusable.
     pub async fn run(self) -> Result<(), StartError> {
@@ -219,18 +250,20 @@ impl App {
 }
 
 async fn migrated(pools: &Pools) -> Result<Store, StartError> {
-    if pools.apply_schema {
-        migrate::apply(&pools.main).await?;
-    } else {
-        migrate::verify(&pools.main).await?;
-        tracing::info!("schema: apply skipped (--apply-schema is off); the schema is up to date");
+    match pools.schema {
+        SchemaStep::Apply => migrate::apply(&pools.main).await?,
+        SchemaStep::Verify => {
+            migrate::verify(&pools.main).await?;
+            tracing::info!("schema: apply skipped (--apply-schema is off); the schema is up to date");
+        }
+        SchemaStep::Skip => {}
     }
     Ok(Store::open(pools.main.clone(), pools.claims.clone(), pools.generation.clone()).await?)
 }
 
 /// Connects to the configured database and applies or verifies its migrations, without starting a broker.
 pub async fn open_store(config: &Config) -> Result<Store, StartError> {
-    migrated(&open_pools(config)?).await
+    migrated(&open_pools(config, None)?).await
 }
 
 /// Merges histogram samples into their buckets periodically, because they would otherwise accumulate in memory.
@@ -250,17 +283,26 @@ fn connections_max(config: &Config) -> usize {
     if config.http.connections_max == 0 { available } else { config.http.connections_max.min(available) }
 }
 
-fn open_pools(config: &Config) -> Result<Pools, StartError> {
+fn open_pools(config: &Config, sessions: Option<SessionSources>) -> Result<Pools, StartError> {
     let statement = Duration::from_millis(config.postgres.statement_timeout_ms);
     let options = pool::with_startup_parameters(connector(&config.postgres)?);
+    if sessions.is_some() {
+        options.assume_no_pooler();
+    }
     let checkout = Duration::from_millis(config.postgres.pool_checkout_timeout_ms);
     let generation = Generation::default();
-    let open = |connections: u32, options: Connector| {
-        Pool::new(options, Limits { connections, checkout, statement }, generation.clone())
+    let open = |connections: u32, options: Connector, source| {
+        Pool::with_source(options, Limits { connections, checkout, statement }, generation.clone(), source)
     };
-    let main = open(config.postgres.pool_size, options.clone());
-    let claims = open(config.postgres.claim_pool_size, options.options([("synchronous_commit", "off")]));
-    Ok(Pools { main, claims, generation, apply_schema: config.postgres.apply_schema })
+    let schema = match sessions {
+        Some(_) => SchemaStep::Skip,
+        None if config.postgres.apply_schema => SchemaStep::Apply,
+        None => SchemaStep::Verify,
+    };
+    let (of_main, of_claims) = sessions.map(|sessions| (sessions.main, sessions.claims)).unzip();
+    let main = open(config.postgres.pool_size, options.clone(), of_main);
+    let claims = open(config.postgres.claim_pool_size, options.options([("synchronous_commit", "off")]), of_claims);
+    Ok(Pools { main, claims, generation, schema })
 }
 
 fn connector(postgres: &PostgresConfig) -> Result<Connector, StartError> {

@@ -17,7 +17,7 @@ fn assert_no_warnings(broker: &BrokerProcess) {
 
 #[tokio::test]
 async fn a_low_open_file_limit_causes_no_warning() {
-    let mut broker = BrokerProcess::start_with(&ORDINARY_MACHINE).await;
+    let mut broker = BrokerProcess::first_start(&ORDINARY_MACHINE).await;
     // The log is written in the background, and is complete only after the exit.
     broker.terminate();
     assert_no_warnings(&broker);
@@ -29,7 +29,7 @@ async fn a_start_as_root_in_a_private_directory_causes_no_warning() {
         report_skipped("this user is not root");
         return;
     }
-    let mut broker = BrokerProcess::start_with(&ORDINARY_MACHINE).await;
+    let mut broker = BrokerProcess::first_start(&ORDINARY_MACHINE).await;
     broker.terminate();
     let data = broker.data_dir();
     fs::remove_dir_all(&data).unwrap();

@@ -4,8 +4,6 @@ use super::{Source, check};
 
 /// The callers may cancel a proxy's fault, because they go on until one has fired.
 const REPEATING_FAULTS: [&str; 2] = ["tests/it/fault_histories/stage.rs", "tests/it/ack/faults.rs"];
-/// Its `hand_over` pauses once before each push.
-const FIXED_PAUSE_ALLOWED: &str = "tests/it/store/plans/chosen.rs";
 
 fn indent(line: &str) -> usize {
     line.len() - line.trim_start().len()
@@ -24,7 +22,7 @@ fn counted_pauses(source: &Source) -> Vec<String> {
             || header.ends_with("else {")
     };
     let is_call = |at: &usize| code[*at].1.contains("between_attempts()") && !code[*at].1.contains("fn ");
-    let calls = (0..code.len()).filter(is_call).filter(|_| source.path != FIXED_PAUSE_ALLOWED);
+    let calls = (0..code.len()).filter(is_call);
     let why = "a fixed pause: wait with `eventually`";
     calls.filter(|at| !is_conditional(*at)).map(|at| format!("{}:{}: {why}", source.path, code[at].0)).collect()
 }

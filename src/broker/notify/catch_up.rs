@@ -5,6 +5,7 @@
 //! been lost, the broker lists the brokers' transactions that are still running. It then reads its state from the
 //! database again, and repeats that each time one of those transactions has ended.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -44,6 +45,7 @@ impl Peers {
             }
             if has_changed || is_requested {
                 self.walks().everything();
+                inner.is_catching_up.store(false, Ordering::Release);
             }
             if has_changed && settled < seen {
                 inner.outbox.enqueue(Notification::CommitLost);

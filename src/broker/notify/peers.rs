@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::appended::Appended;
 use crate::broker::notify::group_caches::GroupCaches;
+use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::assignment::Probes;
 use crate::broker::ready::group::Release;
 use crate::broker::ready::rescan::ReadyRescans;
@@ -75,6 +77,8 @@ pub(super) struct Inner {
     gap: Notify,
     /// Signals that notifications may have been lost for good.
     pub(super) missed: Notify,
+    /// Whether the scan that `missed` asks for has yet to be requested.
+    pub(super) is_catching_up: AtomicBool,
     /// Notified when an application has pushed or acked from SQL.
     staged: Notify,
 }
@@ -101,6 +105,7 @@ impl Peers {
             presence: Mutex::new(Presence::new(id)),
             gap: Notify::new(),
             missed: Notify::new(),
+            is_catching_up: AtomicBool::new(false),
             staged: Notify::new(),
         };
         Peers { inner: Arc::new(inner) }
@@ -120,6 +125,21 @@ impl Peers {
     /// Notifies the other brokers that any partition of the queue may have new messages.
     pub fn announce_queue(&self, queue: QueueId) {
         self.enqueue(Notification::LandedWidely(queue.0));
+    }
+
+    /// Whether notifications arrive, and the broker has made up for those that it may have missed before.
+    pub fn is_up_to_date(&self) -> bool {
+        !self.inner.presence.lock().is_listener_down() && !self.inner.is_catching_up.load(Ordering::Acquire)
+    }
+
+    /// The sequence number up to which this broker has received the notifications of another. Tests wait for it.
+    pub fn last_received(&self, from: Uuid) -> Option<u64> {
+        self.inner.presence.lock().positions().into_iter().find_map(|(id, number)| (id == from).then_some(number))
+    }
+
+    /// Exposes the index that notifications update to tests, which wait for its state.
+    pub fn ready(&self) -> &ReadyIndex {
+        &self.inner.memory.ready
     }
 
     /// The id by which the other brokers know this one.
@@ -300,6 +320,7 @@ impl Peers {
     /// undelivered messages.
     fn catch_up(&self) {
         self.forget_catalog();
+        self.inner.is_catching_up.store(true, Ordering::Release);
         self.inner.missed.notify_one();
     }
 

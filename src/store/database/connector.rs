@@ -107,6 +107,11 @@ impl Connector {
         Connector { caller_timeout: Some(timeout), ..self }
     }
 
+    /// Declares that no host is a pooler, which saves the extra connections of the check.
+    pub(crate) fn assume_no_pooler(&self) {
+        self.servers.checked.lock().clone_from(&self.servers.hosts);
+    }
+
     /// Whether connections lead through a pooler, whose limit on connections the broker cannot read.
     pub(super) fn has_pooler(&self) -> bool {
         self.servers.has_pooler.load(Ordering::Relaxed)

@@ -69,10 +69,10 @@ impl IdleConnections {
         drop(expired);
     }
 
-    /// Closes the idle connections, and every connection that is returned later.
-    pub(super) fn close(&self) {
+    /// Removes and returns the idle connections. Every connection that is returned later is closed.
+    pub(super) fn close(&self) -> Vec<PgConnection> {
         self.is_closed.store(true, Ordering::Release);
-        self.truncate(0);
+        self.connections.lock().drain(..).map(|idle| idle.raw).collect()
     }
 
     /// Closes all but the `kept` most recently used connections.

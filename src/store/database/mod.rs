@@ -10,4 +10,5 @@ pub mod migrate;
 pub mod pool;
 pub mod row_meter;
 pub mod session;
+pub mod session_source;
 pub mod tls;

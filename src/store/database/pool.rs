@@ -32,6 +32,7 @@ use crate::store::database::connector::{Connector, not_connected, reason};
 use crate::store::database::generation::Generation;
 pub(in crate::store) use crate::store::database::idle::Purpose;
 use crate::store::database::idle::{Idle, IdleConnections, PING_AFTER_IDLE};
+use crate::store::database::session_source::SessionSource;
 use crate::store::error::Outdated;
 
 /// The first and the longest backoff between attempts to reach a server that is starting.
@@ -65,6 +66,7 @@ pub struct Pool(Arc<Inner>);
 
 struct Inner {
     connector: Connector,
+    source: Option<Arc<dyn SessionSource>>,
     limits: Limits,
     generation: Generation,
     /// One permit for each connection that may be checked out.
@@ -87,12 +89,23 @@ impl fmt::Debug for Pool {
 impl Pool {
     /// Creates a pool that connects lazily. A new connection increments `generation` if the server has restarted.
     pub fn new(connector: Connector, limits: Limits, generation: Generation) -> Pool {
+        Pool::with_source(connector, limits, generation, None)
+    }
+
+    /// Like [`Pool::new`], but the sessions come from `source` if there is one.
+    pub(crate) fn with_source(
+        connector: Connector,
+        limits: Limits,
+        generation: Generation,
+        source: Option<Arc<dyn SessionSource>>,
+    ) -> Pool {
         let idle = Arc::new(IdleConnections::new(generation.clone()));
         let permits = Arc::new(Semaphore::new(limits.connections as usize));
         let connector = connector.with_caller_timeout(limits.checkout);
         let (capacity, borrowers, failure_logged) =
             (AtomicU32::new(limits.connections), Arc::default(), Mutex::default());
-        Pool(Arc::new(Inner { connector, limits, generation, permits, capacity, borrowers, failure_logged, idle }))
+        let inner = Inner { connector, source, limits, generation, permits, capacity, borrowers, failure_logged, idle };
+        Pool(Arc::new(inner))
     }
 
     pub fn connector(&self) -> &Connector {
@@ -170,7 +183,10 @@ impl Pool {
             tracing::warn!("some PostgreSQL connections are still in use; each will be closed when it is released");
         }
         self.0.permits.close();
-        self.0.idle.close();
+        let sessions = self.0.idle.close();
+        if let Some(source) = &self.0.source {
+            source.keep(sessions);
+        }
         all.is_ok()
     }
 
@@ -268,7 +284,10 @@ impl Pool {
     /// Opens a connection, and also returns the time at which it identified its server.
     async fn connect(&self) -> Result<(PgConnection, Instant), Error> {
         let opening = async {
-            let mut raw = self.0.connector.open(self.0.limits.statement).await?;
+            let mut raw = match &self.0.source {
+                Some(source) => source.open(&self.0.connector, self.0.limits.statement).await?,
+                None => self.0.connector.open(self.0.limits.statement).await?,
+            };
             let generation = self.0.generation.observe_connection(&mut raw).await?;
             Ok::<_, Error>((raw, generation, Instant::now()))
         };

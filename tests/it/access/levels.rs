@@ -47,7 +47,7 @@ async fn each_route_lets_in_the_roles_of_its_level_and_nobody_else() {
                 assert_eq!((status, body), refused, "{method} {path} as {role}");
             }
         }
-        for (client, why) in [(&*broker, "Authentication required"), (&forged, "Invalid token signature")] {
+        for (client, why) in [(&**broker, "Authentication required"), (&forged, "Invalid token signature")] {
             let (status, body) = status(client, method, path).await;
             if path == "/auth/me" {
                 assert_eq!(status, 401, "it says who asks, and nobody does");

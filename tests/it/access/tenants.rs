@@ -30,12 +30,12 @@ async fn the_same_names_are_other_things() {
     let (broker, one, two) = shared().await;
     let elsewhere = broker.another_tuned(|config| config.authentication.tenancy_header = true).await;
     let pop = Pop::queue("q").group("g").all();
-    for (client, id) in [(&*broker, "everybody"), (&one, "one"), (&two, "two")] {
+    for (client, id) in [(&**broker, "everybody"), (&one, "one"), (&two, "two")] {
         // The same id in the same place: no duplicate.
         client.push_ids("q", "p", ["same", id]).await;
     }
     one.push_ids("only-one", "p", ["x"]).await;
-    for (client, id) in [(&*broker, "everybody"), (&one, "one"), (&two, "two")] {
+    for (client, id) in [(&**broker, "everybody"), (&one, "one"), (&two, "two")] {
         let there = client.at(elsewhere.address);
         let popped = there.pop(&pop).await;
         assert_eq!(popped.ids(), ["same", id]);

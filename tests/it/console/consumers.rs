@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{page, post, without_minutes, words};
-use crate::harness::{Client, PATIENCE, Pop, comes_true, eventually};
+use crate::harness::{Broker, Client, PATIENCE, Pop, comes_true, eventually};
 
 const GROUP_PAGE: &str = "group?queue=q&name=g";
 
@@ -12,9 +12,12 @@ fn one(queue: &str) -> Pop {
 }
 
 /// Waits until the API reports this figure for every group. A page that is opened earlier would cache the old one.
-async fn reported(client: &Client, key: &str, number: i64) {
+async fn reported(brokers: &[&Broker], key: &str, number: i64) {
     eventually(2 * PATIENCE, async || {
-        let groups = client.get("/api/v1/consumer-groups?consumers=true").await.json();
+        for broker in brokers {
+            broker.run_now("consumer_reports").await;
+        }
+        let groups = brokers[0].get("/api/v1/consumer-groups?consumers=true").await.json();
         groups.as_array().unwrap().iter().all(|group| group["consumers"][key] == number)
     })
     .await;
@@ -44,7 +47,7 @@ async fn consumers_that_wait_behind_a_lease_are_counted_over_all_brokers() {
     let [whole, named, labelled] = pops.map(|pop| pop.group("g").all().wait_ms(60_000));
     let waiting = async { tokio::join!(broker.pop(&whole), other.pop(&named), other.pop(&labelled)) };
     let checks = async {
-        reported(&broker, "waiting", 3).await;
+        reported(&[&broker, &other], "waiting", 3).await;
         let found = "3 waiting consumers, while 4 messages are pending in 2 leased partitions";
         shows(&broker, GROUP_PAGE, &["Waiting consumers 3 Holding leases 1", found, "ordered=false"]).await;
         shows(&broker, "", &["has idle consumers on queue q"]).await;
@@ -55,7 +58,7 @@ async fn consumers_that_wait_behind_a_lease_are_counted_over_all_brokers() {
         _ = waiting => panic!("the pops did not wait"),
         () = checks => {}
     }
-    reported(&broker, "waiting", 0).await;
+    reported(&[&broker, &other], "waiting", 0).await;
     assert!(!broker.get("/api/v1/system/doctor").await.text.contains("ordered=false"));
 }
 
@@ -73,7 +76,7 @@ async fn late_acks_are_shown_on_both_kinds_of_queue() {
         let refused = broker.post_json("/api/v1/transaction", &json!({ "operations": [ack] })).await.text;
         assert!(refused.contains("expired lease"), "{refused}");
     }
-    reported(&broker, "lateAcks", 2).await;
+    reported(&[&broker], "lateAcks", 2).await;
     for queue in ["q", "jobs"] {
         shows(&broker, &format!("group?queue={queue}&name=g"), &["2 acks arrived after the lease", "leaseTime"]).await;
     }

@@ -105,7 +105,7 @@ async fn a_job_takes_what_was_chosen_and_is_stopped_by_its_tenant_only() {
     for (client, choice, gone) in [
         (&stranger, json!({"ids": [id]}), 0),
         (&stranger, json!({"queue": "q"}), 0),
-        (&*broker, json!({"ids": [id]}), 1),
+        (&**broker, json!({"ids": [id]}), 1),
     ] {
         assert_eq!(ended(client, &begin(client, "delete", choice).await).await, json!([gone, gone]));
     }

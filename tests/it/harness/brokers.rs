@@ -3,13 +3,15 @@
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use regent::app::App;
 use regent::config::Config;
 use tempfile::TempDir;
 
 use super::postgres::InUse;
-use super::{Client, Database, PATIENCE, Proxy, between_attempts, panics};
+use super::warm_sessions::WarmSessions;
+use super::{Client, Database, PATIENCE, Proxy, eventually, panics, turns};
 
 /// The code path on which a broker processes acks. All paths must return the same responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +34,9 @@ pub fn without_statistics(config: &mut Config) {
 
 /// A broker in this process. Dropping it stops it gracefully, and fails the test if that takes too long.
 pub struct Broker {
-    app: Option<regent::app::App>,
+    app: Option<App>,
     client: Client,
+    sessions: Option<WarmSessions>,
     _data_dir: TempDir,
     _database: Option<InUse>,
 }
@@ -62,35 +65,74 @@ impl Broker {
     }
 
     async fn launch(url: &str, road: Road, set: impl FnOnce(&mut Config)) -> Broker {
-        panics::watch();
+        Broker::launch_with(url, None, road, set).await
+    }
+
+    /// Like [`Broker::launch`], with the database's warm sessions if it has any.
+    async fn launch_on(db: &Database, road: Road, set: impl FnOnce(&mut Config)) -> Broker {
+        Broker::launch_with(&db.url, db.sessions.clone(), road, set).await
+    }
+
+    async fn launch_with(
+        url: &str,
+        sessions: Option<WarmSessions>,
+        road: Road,
+        set: impl FnOnce(&mut Config),
+    ) -> Broker {
+        turns::take();
         let data_dir = TempDir::with_prefix("regent-it-data-").unwrap();
         let mut config = config(url, road, data_dir.path());
+        let usual = session_settings(&config);
         set(&mut config);
-        let app = regent::app::App::start(config).await.expect("the broker starts");
-        let client = Client::new(app.local_addr());
-        Broker { app: Some(app), client, _data_dir: data_dir, _database: Some(InUse::new(url)) }
+        let sessions = sessions.filter(|_| session_settings(&config) == usual);
+        Broker::run(config, sessions, data_dir, Some(url)).await.expect("the broker starts")
+    }
+
+    /// Starts a broker. If it can boot, this waits until it also listens, because it then drops its caches once.
+    async fn run(
+        config: Config,
+        sessions: Option<WarmSessions>,
+        data_dir: TempDir,
+        url: Option<&str>,
+    ) -> Result<Broker, String> {
+        panics::watch();
+        let app = match &sessions {
+            Some(sessions) => App::start_warm(config, sessions.sources()).await,
+            None => App::start(config).await,
+        };
+        let app = app.map_err(|error| error.to_string())?;
+        let (client, has_booted) = (Client::new(app.local_addr()), app.broker().is_some());
+        let broker = Broker { app: Some(app), client, sessions, _data_dir: data_dir, _database: url.map(InUse::new) };
+        if has_booted {
+            broker.wait_until_booted().await;
+        }
+        Ok(broker)
     }
 
     /// Starts a broker that is configured by these environment variables. Returns the error message if it cannot start.
     pub async fn from_environment<const N: usize>(variables: [(&str, &str); N]) -> Result<Broker, String> {
-        panics::watch();
+        turns::take();
         let data_dir = TempDir::with_prefix("regent-it-data-").unwrap();
         let fixed = ["regent", "--port", "0", "--pool-size", "3", "--claim-pool-size", "1"];
         let config = Config::from_parts(fixed, &variables.into()).map_err(|e| e.to_string())?;
-        let app = regent::app::App::start(config).await.map_err(|e| e.to_string())?;
-        let client = Client::new(app.local_addr());
-        let database = variables.iter().find(|(name, _)| *name == "DATABASE_URL").map(|(_, url)| InUse::new(url));
-        Ok(Broker { app: Some(app), client, _data_dir: data_dir, _database: database })
+        let url = variables.iter().find(|(name, _)| *name == "DATABASE_URL").map(|(_, url)| *url);
+        Broker::run(config, None, data_dir, url).await
     }
 
-    /// Waits for the boot, which continues in the background if its first attempt has timed out.
+    /// Waits until the broker has booted and listens. The boot continues in the background if its first attempt fails.
     pub async fn wait_until_booted(&self) {
         let app = self.app.as_ref().unwrap();
-        let deadline = Instant::now() + 6 * PATIENCE;
-        while app.broker().is_none() {
-            assert!(Instant::now() < deadline, "the broker did not boot");
-            between_attempts().await;
-        }
+        eventually(6 * PATIENCE, async || app.broker().is_some_and(|broker| broker.peers().is_up_to_date())).await;
+    }
+
+    /// Runs one whole pass of a periodic background task without waiting for its interval. The pass must succeed.
+    pub async fn run_now(&self, task: &str) {
+        assert_eq!(self.app.as_ref().unwrap().run_now(task).await, Some(Ok(())), "a pass of {task}");
+    }
+
+    /// The broker's components, for a test that waits for a state which no route reports.
+    pub fn internals(&self) -> &regent::broker::Broker {
+        self.app.as_ref().and_then(|app| app.broker()).expect("the broker has booted")
     }
 
     /// Makes the broker look for old row versions now, and returns whether it found many.
@@ -115,10 +157,13 @@ impl Broker {
         if let Some(app) = self.take_app() {
             stop(app).await;
         }
+        if let Some(sessions) = &self.sessions {
+            sessions.flush_statistics().await;
+        }
     }
 
     /// Closes the client's connections first. A stopping broker would wait a second for their next request.
-    fn take_app(&mut self) -> Option<regent::app::App> {
+    fn take_app(&mut self) -> Option<App> {
         let app = self.app.take()?;
         self.client = Client::new(app.local_addr());
         Some(app)
@@ -142,8 +187,14 @@ impl Drop for Broker {
     }
 }
 
-async fn stop(app: regent::app::App) {
+async fn stop(app: App) {
     tokio::time::timeout(Duration::from_secs(20), app.stop()).await.expect("the broker stops within 20 s");
+}
+
+/// The settings that a broker must share with the earlier users of its sessions, or that change how it boots.
+fn session_settings(config: &Config) -> (Option<String>, u64, bool) {
+    let url = config.postgres.database_url.as_ref().map(|url| url.expose().to_owned());
+    (url, config.postgres.statement_timeout_ms, config.postgres.apply_schema)
 }
 
 /// The default configuration, with connection pools small enough for many concurrent tests.
@@ -175,7 +226,8 @@ pub async fn migrate(url: &str) {
     broker.stop().await;
 }
 
-/// A broker with its own empty database, which is what most tests need.
+/// A new broker with its own empty database, which is what most tests need. It usually takes over the PostgreSQL sessions
+/// of an earlier test's broker.
 pub struct TestBroker {
     broker: Broker,
     pub db: Database,
@@ -189,15 +241,20 @@ impl TestBroker {
 
     /// Starts a broker that uses this ack path.
     pub async fn on(road: Road) -> TestBroker {
+        TestBroker::tuned(road, |_| {}).await
+    }
+
+    /// Like [`TestBroker::tuned`], with new sessions, for tests of how sessions are set up or plan their statements.
+    pub async fn cold(set: impl FnOnce(&mut Config)) -> TestBroker {
         let db = Database::migrated().await;
-        let broker = Broker::start(&db.url, road).await;
+        let broker = Broker::tuned(&db.url, set).await;
         TestBroker { broker, db }
     }
 
     /// Starts a broker whose configuration is adjusted by `set`.
     pub async fn tuned(road: Road, set: impl FnOnce(&mut Config)) -> TestBroker {
-        let db = Database::migrated().await;
-        let broker = Broker::launch(&db.url, road, set).await;
+        let db = Database::warm().await;
+        let broker = Broker::launch_on(&db, road, set).await;
         TestBroker { broker, db }
     }
 
@@ -216,9 +273,7 @@ impl TestBroker {
 
     /// Starts a broker without a segment cache, for tests that change the tables directly.
     pub async fn forgetful() -> TestBroker {
-        let db = Database::migrated().await;
-        let broker = Broker::launch(&db.url, Road::Fused, |config| config.pop.segment_cache_mib_max = 0).await;
-        TestBroker { broker, db }
+        TestBroker::tuned(Road::Fused, |config| config.pop.segment_cache_mib_max = 0).await
     }
 
     /// Starts a broker with short database timeouts, which reaches PostgreSQL through a fault-injecting proxy.
@@ -230,19 +285,9 @@ impl TestBroker {
         (TestBroker { broker, db }, proxy)
     }
 
-    /// The number of long polls that are waiting.
-    pub fn parked(&self) -> usize {
-        self.broker.parked()
-    }
-
-    /// The number of transaction requests that are waiting for a flush.
-    pub fn transactions_waiting(&self) -> usize {
-        self.broker.transactions_waiting()
-    }
-
     /// Starts another broker on the same database.
     pub async fn another(&self) -> Broker {
-        Broker::start(&self.db.url, Road::Fused).await
+        self.another_tuned(|_| {}).await
     }
 
     /// Stops the broker and returns its database.
@@ -253,7 +298,7 @@ impl TestBroker {
 
     /// Starts another broker on the same database, with a configuration that is adjusted by `set`.
     pub async fn another_tuned(&self, set: impl FnOnce(&mut Config)) -> Broker {
-        Broker::launch(&self.db.url, Road::Fused, set).await
+        Broker::launch_on(&self.db, Road::Fused, set).await
     }
 
     /// Stops the broker and starts a new one on the same database.
@@ -266,9 +311,9 @@ impl TestBroker {
 }
 
 impl Deref for TestBroker {
-    type Target = Client;
+    type Target = Broker;
 
-    fn deref(&self) -> &Client {
+    fn deref(&self) -> &Broker {
         &self.broker
     }
 }

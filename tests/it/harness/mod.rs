@@ -3,6 +3,7 @@
 mod brokers;
 mod client;
 mod clock;
+mod conditions;
 pub mod crossings;
 mod document;
 mod eventually;
@@ -15,6 +16,7 @@ mod panics;
 mod pop;
 mod ports;
 mod postgres;
+mod prepared;
 mod process;
 mod proxy;
 mod raw_http;
@@ -22,13 +24,17 @@ mod repeatable;
 mod rows;
 mod server;
 mod small_disk;
+mod turns;
 pub mod unusual;
+mod warm_sessions;
 
 pub use brokers::{Broker, Road, TestBroker, migrate, without_statistics};
 pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};
 pub use clock::Clock;
 pub use document::{Checker, DOCUMENT, resolved};
-pub use eventually::{between_attempts, comes_true, eventually, eventually_blocking, eventually_some, random_pause};
+pub use eventually::{
+    between_attempts, comes_true, eventually, eventually_blocking, eventually_some, let_time_pass, random_pause,
+};
 pub use https::Https;
 pub use keys::{keys_of, member};
 pub use ledger::{Crew, Load};
@@ -38,7 +44,7 @@ pub use pop::Pop;
 pub use ports::unused_port;
 pub use postgres::{Database, empty_database};
 pub use process::BrokerProcess;
-pub use proxy::{Cut, Proxy};
+pub use proxy::{Cut, GUARDED_PUSH, Proxy};
 pub use raw_http::{disconnect, exchange, hang_up, open, start_long_polls};
 pub use repeatable::{draw, number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};

@@ -16,10 +16,20 @@ use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool};
 use tokio::sync::{Mutex, OnceCell};
 
 use super::server::{Server, Upstream};
-use super::{PATIENCE, brokers, eventually, unusual};
+use super::warm_sessions::{self, WarmSessions};
+use super::{PATIENCE, brokers, eventually, turns, unusual};
 
-/// The names of the databases that can be emptied and reused.
-static SPARE: StdMutex<Vec<String>> = StdMutex::new(Vec::new());
+/// The databases that can be emptied and reused.
+static SPARE: StdMutex<Vec<Spare>> = StdMutex::new(Vec::new());
+/// How many spare databases keep the sessions of their last broker. Each session holds several megabytes of plans.
+const WARM_SPARES_MAX: usize = 6;
+
+struct Spare {
+    name: String,
+    /// The session that empties the database between tests.
+    cleaner: Option<PgConnection>,
+    sessions: Option<WarmSessions>,
+}
 
 /// The URL of each [`InUse`].
 static IN_USE: StdMutex<Vec<Weak<str>>> = StdMutex::new(Vec::new());
@@ -40,12 +50,13 @@ impl InUse {
     }
 }
 
-/// Takes a spare database on which no broker is running.
-fn take_spare() -> Option<String> {
+/// Takes a spare database on which no broker is running, and which has warm sessions if those are wanted.
+fn take_spare(is_warm: bool) -> Option<Spare> {
     let mut spare = SPARE.lock().unwrap();
     let urls: Vec<Arc<str>> = IN_USE.lock().unwrap().iter().filter_map(Weak::upgrade).collect();
     let is_used = |name: &str| urls.iter().any(|url| url.split(['/', '?']).any(|part| part == name));
-    let index = spare.iter().rposition(|name| !is_used(name.as_str()))?;
+    let last_free = |is_warm| spare.iter().rposition(|one| one.sessions.is_some() == is_warm && !is_used(&one.name));
+    let index = last_free(is_warm).or_else(|| last_free(false))?;
     Some(spare.remove(index))
 }
 
@@ -95,38 +106,67 @@ pub struct Database {
     pub pool: PgPool,
     name: String,
     is_reusable: bool,
+    /// In a mutex only because tests share their database among tasks.
+    cleaner: StdMutex<Option<PgConnection>>,
+    pub(super) sessions: Option<WarmSessions>,
 }
 
 impl Database {
     /// An empty, migrated database, which an earlier test may have used.
     pub async fn migrated() -> Database {
+        Database::reuse(false).await
+    }
+
+    /// Like [`Database::migrated`], with the sessions of an earlier broker for the next one.
+    pub(super) async fn warm() -> Database {
+        let is_warm = warm_sessions::is_enabled();
+        let mut database = Database::reuse(is_warm).await;
+        database.sessions = is_warm.then(|| database.sessions.take().unwrap_or_default());
+        database
+    }
+
+    async fn reuse(is_warm: bool) -> Database {
+        turns::take();
         let (template, shape) = template().await;
-        loop {
-            let Some(name) = take_spare() else {
-                return Database::create(&format!("TEMPLATE {template}"), true).await;
+        while let Some(Spare { name, cleaner, sessions }) = take_spare(is_warm) {
+            let mut database = Database::open(name, false).await;
+            let mut cleaner = database.alive_or_new(cleaner).await;
+            let kept = match &sessions {
+                Some(sessions) => sessions.flush_statistics().await,
+                None => Vec::new(),
             };
-            let mut database = Database::open(name, true).await;
-            let mut connection = database.pool.acquire().await.unwrap();
-            end_other_sessions(&mut connection, &database.name).await;
-            if shape_of(&mut connection).await != *shape {
-                database.is_reusable = false;
-                continue;
+            end_other_sessions(&mut cleaner, &database.name, &kept).await;
+            if shape_of(&mut cleaner).await == *shape {
+                cleaner.execute(EMPTY).await.unwrap();
+                // Reset the statistics, so that a test can measure the reads of its own broker.
+                cleaner.execute("SELECT pg_stat_force_next_flush()").await.unwrap();
+                cleaner.execute("SELECT pg_stat_reset()").await.unwrap();
+                (database.is_reusable, database.cleaner, database.sessions) = (true, Some(cleaner).into(), sessions);
+                return database;
             }
-            // Reset the statistics, so that a test can measure the reads of its own broker.
-            connection.execute("SELECT pg_stat_reset()").await.unwrap();
-            connection.execute(EMPTY).await.unwrap();
-            return database;
         }
+        Database::create(&format!("TEMPLATE {template}"), true).await
+    }
+
+    async fn alive_or_new(&self, session: Option<PgConnection>) -> PgConnection {
+        if let Some(mut session) = session
+            && session.ping().await.is_ok()
+        {
+            return session;
+        }
+        warm_sessions::connect(&self.own_url).await
     }
 
     /// A migrated database that no other test has used or will use.
     pub async fn fresh() -> Database {
+        turns::take();
         Database::create(&format!("TEMPLATE {}", template().await.0), false).await
     }
 
     async fn create(clause: &str, is_reusable: bool) -> Database {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
         static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+        turns::take();
         let name = format!("regent_it_{}_{}", std::process::id(), COUNTER.fetch_add(1, Ordering::Relaxed));
         {
             let _turn = ONE_AT_A_TIME.lock().await;
@@ -141,7 +181,7 @@ impl Database {
         let (url, own_url) = (as_role(&url, unusual::BROKER_ROLE), as_role(&url, unusual::TEST_ROLE));
         let options = PgConnectOptions::from_str(&own_url).unwrap();
         let pool = PgPoolOptions::new().max_connections(2).connect_lazy_with(options);
-        Database { url, own_url, pool, name, is_reusable }
+        Database { url, own_url, pool, name, is_reusable, cleaner: None.into(), sessions: None }
     }
 
     /// A database without a schema, in this encoding.
@@ -166,12 +206,14 @@ impl Database {
 
     /// Creates a database without a schema on a test's own server.
     pub async fn of(server: &Server, name: &str) -> Database {
+        turns::take();
         let mut connection = PgConnection::connect(&server.url("postgres")).await.unwrap();
         connection.execute(AssertSqlSafe(format!("CREATE DATABASE {name}"))).await.unwrap();
         connection.close().await.unwrap();
         let url = server.url(name);
         let pool = PgPoolOptions::new().max_connections(2).connect_lazy(&url).unwrap();
-        Database { own_url: url.clone(), url, pool, name: name.to_owned(), is_reusable: false }
+        let (own_url, name) = (url.clone(), name.to_owned());
+        Database { url, own_url, pool, name, is_reusable: false, cleaner: None.into(), sessions: None }
     }
 
     /// The address of the database's server.
@@ -193,7 +235,7 @@ impl Database {
     /// Ends every connection to this database. This also flushes the statistics of those sessions.
     pub async fn disconnect_all(&self) {
         let mut connection = PgConnection::connect(&server().await.url("postgres")).await.unwrap();
-        end_other_sessions(&mut connection, &self.name).await;
+        end_other_sessions(&mut connection, &self.name, &[]).await;
         connection.close().await.unwrap();
     }
 
@@ -218,7 +260,13 @@ impl Database {
 impl Drop for Database {
     fn drop(&mut self) {
         if self.is_reusable && !std::thread::panicking() {
-            SPARE.lock().unwrap().push(std::mem::take(&mut self.name));
+            let mut spare = SPARE.lock().unwrap();
+            let has_room = spare.iter().filter(|one| one.sessions.is_some()).count() < WARM_SPARES_MAX;
+            spare.push(Spare {
+                name: std::mem::take(&mut self.name),
+                cleaner: self.cleaner.get_mut().unwrap().take(),
+                sessions: self.sessions.take().filter(|_| has_room),
+            });
         }
     }
 }
@@ -259,10 +307,12 @@ fn as_role(url: &str, role: &str) -> String {
     if unusual::is_on() { unusual::url_as(url, role) } else { url.to_owned() }
 }
 
-/// Ends the sessions that a stopped broker or a dropped pool may have left open.
-async fn end_other_sessions(connection: &mut PgConnection, database: &str) {
-    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = $1 AND pid <> pg_backend_pid()";
-    let none_is_left = async || sqlx::query(end).bind(database).fetch_all(&mut *connection).await.unwrap().is_empty();
+/// Ends the sessions that a stopped broker or a dropped pool may have left open, except for the processes in `kept`.
+async fn end_other_sessions(connection: &mut PgConnection, database: &str, kept: &[i32]) {
+    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+                WHERE datname = $1 AND pid <> pg_backend_pid() AND pid <> ALL ($2)";
+    let none_is_left =
+        async || sqlx::query(end).bind(database).bind(kept).fetch_all(&mut *connection).await.unwrap().is_empty();
     eventually(Duration::from_secs(10), none_is_left).await;
 }
 

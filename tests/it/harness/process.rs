@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use reqwest::Method;
+use tokio::sync::OnceCell;
 
 use super::postgres::InUse;
-use super::{Client, eventually, eventually_blocking, unused_port};
+use super::prepared::Prepared;
+use super::{Client, eventually, eventually_blocking, turns, unused_port, warm_sessions};
 
 /// A broker process with its own data directory.
 pub struct BrokerProcess {
@@ -28,6 +31,16 @@ pub struct BrokerProcess {
 /// A temporary directory that the embedded server's user can access. It is removed on drop.
 struct DataDir(PathBuf);
 
+impl DataDir {
+    fn new() -> DataDir {
+        turns::take();
+        let dir = PathBuf::from(format!("/tmp/regent-it-crash-{}", uuid::Uuid::new_v4().simple()));
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+        DataDir(dir)
+    }
+}
+
 impl Drop for DataDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
@@ -40,13 +53,35 @@ impl BrokerProcess {
     /// Pass this name among the environment variables to set the process's open-file limit.
     pub const OPEN_FILES: &str = "REGENT_IT_OPEN_FILES";
 
-    /// Starts a broker with the embedded PostgreSQL in a new data directory, and waits until it is healthy.
+    /// Starts a broker with its own embedded PostgreSQL, and waits until it is healthy. The cluster is a copy of one that
+    /// another broker has created and migrated.
     pub async fn start() -> BrokerProcess {
-        BrokerProcess::launch(None, &[], None).await
+        BrokerProcess::start_with(&[]).await
     }
 
     /// Like [`BrokerProcess::start`], with these environment variables.
     pub async fn start_with(variables: &[(&str, &str)]) -> BrokerProcess {
+        static MIGRATED: OnceCell<Prepared> = OnceCell::const_new();
+        if !warm_sessions::is_enabled() {
+            return BrokerProcess::first_start(variables).await;
+        }
+        let data = DataDir::new();
+        let migrate = async || {
+            let mut first = BrokerProcess::first_start(&[]).await;
+            first.terminate();
+            // Each broker creates its own key, and some tests need brokers whose keys differ.
+            std::fs::remove_file(first.data_dir().join("encryption.key")).unwrap();
+            std::fs::remove_dir_all(first.data_dir().join("spool")).unwrap();
+            Prepared::copy_of(&first.data_dir())
+        };
+        MIGRATED.get_or_init(migrate).await.copy_to(&data.0.join("data"));
+        let process = BrokerProcess::begin(data, None, variables, None);
+        process.healthy().await;
+        process
+    }
+
+    /// Like [`BrokerProcess::start_with`], but the broker creates its data directory and its cluster.
+    pub async fn first_start(variables: &[(&str, &str)]) -> BrokerProcess {
         BrokerProcess::launch(None, variables, None).await
     }
 
@@ -67,23 +102,20 @@ impl BrokerProcess {
 
     /// Starts a broker on an existing database, without waiting until it is healthy.
     pub fn begin_on(url: &str, variables: &[(&str, &str)]) -> BrokerProcess {
-        BrokerProcess::begin(Some(url.to_owned()), variables, None)
+        BrokerProcess::begin(DataDir::new(), Some(url.to_owned()), variables, None)
     }
 
     async fn launch(database: Option<String>, variables: &[(&str, &str)], log: Option<Stdio>) -> BrokerProcess {
-        let process = BrokerProcess::begin(database, variables, log);
+        let process = BrokerProcess::begin(DataDir::new(), database, variables, log);
         process.healthy().await;
         process
     }
 
-    fn begin(database: Option<String>, variables: &[(&str, &str)], log: Option<Stdio>) -> BrokerProcess {
-        let dir = PathBuf::from(format!("/tmp/regent-it-crash-{}", uuid::Uuid::new_v4().simple()));
-        std::fs::create_dir(&dir).unwrap();
-        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+    fn begin(data: DataDir, database: Option<String>, variables: &[(&str, &str)], log: Option<Stdio>) -> BrokerProcess {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, unused_port()));
-        let child = spawn(&dir, address, database.as_deref(), variables, log);
+        let child = spawn(&data.0, address, database.as_deref(), variables, log);
         let in_use = database.as_deref().map(InUse::new);
-        BrokerProcess { child, data: DataDir(dir), database, address, _in_use: in_use }
+        BrokerProcess { child, data, database, address, _in_use: in_use }
     }
 
     /// Starts the stopped broker again, with the same data directory and address.
@@ -195,6 +227,7 @@ impl BrokerProcess {
         // The embedded database must first be created or recovered, and synced to a disk that all tests share.
         let seconds = if self.database.is_none() { 180 } else { 40 };
         eventually(Duration::from_secs(seconds), || client.is_healthy()).await;
+        eventually(Duration::from_secs(seconds), || has_begun_to_listen(&client)).await;
     }
 
     fn reap(&mut self) {
@@ -215,6 +248,15 @@ impl Drop for BrokerProcess {
             eventually_blocking(Duration::from_secs(10), || self.postmaster().is_none());
         }
     }
+}
+
+/// A broker that begins to listen drops its caches, greets the other brokers and scans its queues.
+async fn has_begun_to_listen(client: &Client) -> bool {
+    const SERIES: [&str; 2] =
+        ["regent_peer_notifications_sent_total ", r#"regent_loop_passes_total{loop="ready_reconcile",result="done"} "#];
+    let Ok(metrics) = client.try_send(Method::GET, "/metrics/prometheus", None).await else { return false };
+    let has_counted = |series| metrics.text.lines().any(|line| line.strip_prefix(series).is_some_and(|n| n != "0"));
+    SERIES.into_iter().all(has_counted)
 }
 
 fn spawn(

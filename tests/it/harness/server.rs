@@ -3,7 +3,7 @@
 //! `REGENT_TEST_DATABASE_URL` selects an external server. Its role needs CREATEDB, and the databases `regent_it_…`
 //! remain there after the run.
 //!
-//! Otherwise the harness creates a cluster under `/tmp`. Because libtest has no teardown, a shell script starts the
+//! Otherwise the harness runs `initdb` once, and gives each server a copy of that cluster under `/tmp`. Because libtest has no teardown, a shell script starts the
 //! server and then reads from a pipe that this process holds open. When this process ends for any reason, the pipe
 //! closes, and the script stops the server and removes its directory.
 
@@ -16,7 +16,8 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::{Clock, eventually_blocking};
+use super::prepared::{Prepared, run};
+use super::{Clock, eventually_blocking, turns};
 
 /// Where the server listens.
 #[derive(Clone, Debug)]
@@ -100,23 +101,18 @@ impl Server {
     }
 
     fn start_from(primary: Option<&Server>, tls: Option<&Tls>, clock: Option<&Clock>, settings: &str) -> Server {
-        let bin = binaries();
-        let owner = Owner::find();
-        let dir = PathBuf::from(format!("/tmp/regent-it-{}", uuid::Uuid::new_v4().simple()));
-        std::fs::create_dir(&dir).unwrap();
-        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
-        owner.give(&dir);
-
+        turns::take();
+        let (bin, owner) = (binaries(), Owner::find());
+        let dir = owner.new_directory();
         let data = dir.join("data");
-        let mut create = owner.command(&bin.join(if primary.is_some() { "pg_basebackup" } else { "initdb" }), &dir);
         match primary {
             Some(primary) => {
-                create.args(["--checkpoint=fast", "--write-recovery-conf", "-d", &primary.url("postgres")])
+                let mut backup = owner.command(&bin.join("pg_basebackup"), &dir);
+                backup.args(["--checkpoint=fast", "--write-recovery-conf", "--no-sync"]);
+                run(backup.args(["-d", &primary.url("postgres"), "-D"]).arg(&data));
             }
-            None => create.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C"]),
-        };
-        let made = create.args(["--no-sync", "-D"]).arg(&data).output().expect("PostgreSQL's programs run");
-        assert!(made.status.success(), "{create:?}: {}", String::from_utf8_lossy(&made.stderr));
+            None => prepared_cluster().copy_to(&data),
+        }
         let mut config = std::fs::OpenOptions::new().append(true).open(data.join("postgresql.conf")).unwrap();
         if primary.is_none() {
             config.write_all(SETTINGS.as_bytes()).unwrap();
@@ -143,7 +139,7 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
         let mut supervisor = owner
             .command(Path::new("/bin/sh"), &dir)
             .args(["-c", script, "regent-it-server"])
-            .arg(&bin)
+            .arg(bin)
             .arg(&dir)
             .env("GLIBC_TUNABLES", FEWER_PAGE_FAULTS)
             .envs(clock.into_iter().flat_map(Clock::variables))
@@ -170,6 +166,21 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
             _supervisor: Some(supervisor),
         }
     }
+}
+
+/// A cluster that no server has run on.
+fn prepared_cluster() -> &'static Prepared {
+    static CLUSTER: OnceLock<Prepared> = OnceLock::new();
+    CLUSTER.get_or_init(|| {
+        let owner = Owner::find();
+        let dir = owner.new_directory();
+        let mut initdb = owner.command(&binaries().join("initdb"), &dir);
+        initdb.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C", "--no-sync"]);
+        run(initdb.args(["-D", "data"]));
+        let cluster = Prepared::copy_of(&dir.join("data"));
+        std::fs::remove_dir_all(dir).unwrap();
+        cluster
+    })
 }
 
 /// The certificate, private key and port of a server with TLS.
@@ -204,7 +215,12 @@ const FEWER_PAGE_FAULTS: &str =
     "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=4194304:glibc.malloc.mmap_threshold=33554432";
 
 /// The directory of `initdb` and `postgres`.
-fn binaries() -> PathBuf {
+fn binaries() -> &'static Path {
+    static FOUND: OnceLock<PathBuf> = OnceLock::new();
+    FOUND.get_or_init(find_binaries)
+}
+
+fn find_binaries() -> PathBuf {
     let given = std::env::var("PG_BIN_DIR").ok().map(PathBuf::from);
     let configured = Command::new("pg_config")
         .arg("--bindir")
@@ -241,6 +257,14 @@ impl Owner {
             .find_map(|name| nix::unistd::User::from_name(name).ok().flatten())
             .expect("root cannot run PostgreSQL and there is no unprivileged user");
         Owner::Other { uid: user.uid.as_raw(), gid: user.gid.as_raw() }
+    }
+
+    fn new_directory(&self) -> PathBuf {
+        let dir = PathBuf::from(format!("/tmp/regent-it-{}", uuid::Uuid::new_v4().simple()));
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+        self.give(&dir);
+        dir
     }
 
     fn give(&self, path: &Path) {

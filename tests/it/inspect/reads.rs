@@ -130,7 +130,7 @@ async fn i14_nothing_of_another_tenant_is_read() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.authentication.tenancy_header = true).await;
     let stranger = broker.with(&[("x-queen-tenant", "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01")]);
     broker.push_ids("q", "secret", ["a"]).await;
-    for (client, sees) in [(&*broker, true), (&stranger, false)] {
+    for (client, sees) in [(&**broker, true), (&stranger, false)] {
         for target in ["tail?queue=q&from=2020-01-01", "messages/search", "resources/partitions?limit=5"] {
             assert_eq!(
                 client.get(&format!("/api/v1/{target}")).await.expect(200).text.contains("secret"),

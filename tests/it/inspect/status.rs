@@ -133,6 +133,7 @@ async fn the_background_cycle_finds_every_change() {
     half_consumed(&broker, "q").await;
     broker.db.expire_leases().await;
     eventually(PATIENCE * 3, async || {
+        broker.run_now("statistics").await;
         let rows = get(&broker, "/api/v1/resources/queues?stats=cached").await;
         rows["queues"][0]["messages"] == json!({ "total": 7, "pending": 4, "processing": 0 })
     })

@@ -218,7 +218,7 @@ async fn paused_keys_answer_so_on_every_broker() {
         (&told["kvEnabled"], &told["timersFireEnabled"], &told["mirrored"]),
         (&json!(false), &json!(true), &json!(true))
     );
-    for client in [&*a, &*b] {
+    for client in [&**a, &*b] {
         let answer = client.get("/api/v1/kv/n/k").await.expect(503);
         assert_eq!(
             (answer.headers["retry-after"].to_str().unwrap(), &answer.json()["error"]),

@@ -87,7 +87,7 @@ async fn a_full_tenant_reads_and_deletes_until_it_has_room_again() {
     one(&broker, json!({ "op": "delete", "key": "k0" })).await;
     forbidden(call(&broker, write("k5")).await, "kv_quota_exceeded");
     one(&broker, json!({ "op": "delete", "key": "k1" })).await;
-    for client in [&*broker, &*other] {
+    for client in [&**broker, &*other] {
         eventually(PATIENCE, async || call(client, write("k5")).await.status == 200).await;
     }
 

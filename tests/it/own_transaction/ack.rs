@@ -21,7 +21,7 @@ async fn a_batch_is_acknowledged_with_its_effect_and_the_next_one_comes() {
     broker.db.execute("CREATE TABLE public.effects (id text)").await;
     stored(&broker, "q", "p", &["a", "b", "c", "d", "e", "f"]).await;
     let mut app = application(&broker.db).await;
-    for (client, parked, ids) in [(&broker, &*broker, ["a", "b"]), (&broker, &*other, ["c", "d"])] {
+    for (client, parked, ids) in [(&broker, &**broker, ["a", "b"]), (&broker, &*other, ["c", "d"])] {
         let popped = client.pop(&of("g").batch(2).lease(600).wait_ms(10_000)).await;
         assert_eq!(popped.ids(), ids);
         let waiting = of("g").batch(2).lease(600).wait_ms(20_000);

@@ -6,14 +6,14 @@ use regent::config::Config;
 use regent::ids::QueueId;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, PATIENCE, Pop, Road, TestBroker, eventually, numbered, without_statistics};
+use crate::harness::{Broker, PATIENCE, Pop, TestBroker, eventually, numbered, without_statistics};
 
 const PARTITIONS: usize = 3_000;
 
 /// A broker whose figures are not brought up to date meanwhile: that reads the tables too, the more often the longer a
 /// test takes.
 async fn quiet(set: impl FnOnce(&mut Config)) -> TestBroker {
-    TestBroker::tuned(Road::Fused, |config| {
+    TestBroker::cold(|config| {
         without_statistics(config);
         set(config);
     })

@@ -32,7 +32,7 @@ async fn two_brokers_fire_each_timer_once() {
     let a = TestBroker::start().await;
     let b = a.another().await;
     for nth in 0..TIMERS / 100 {
-        let client = if nth % 2 == 0 { &*a } else { &*b };
+        let client = if nth % 2 == 0 { &**a } else { &*b };
         call(client, &timers(nth * 100, (nth + 1) * 100, 800)).await;
     }
     let mut seen = BTreeMap::new();

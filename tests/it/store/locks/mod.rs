@@ -73,18 +73,18 @@ async fn a_deleted_queue_is_gone_for_everybody_while_its_rows_are_there() {
     assert_eq!(deleted["deleted"], true);
     assert!(a.db.row_counts().await["log_segments"] > 0, "the rows are there still");
 
-    for broker in [&*a, &*b] {
+    for broker in [&**a, &*b] {
         broker.get("/api/v1/resources/queues/q").await.expect(404);
         assert_eq!(broker.delete_queue("q").await["existed"], false);
         assert!(broker.ack(GROUP, leased.items("completed")).await.iter().all(|result| !result.success));
         assert_eq!(broker.get("/api/v1/dlq").await.expect(200).json()["messages"], json!([]));
     }
     // A pop makes the queue anew.
-    for broker in [&*a, &*b] {
+    for broker in [&**a, &*b] {
         assert!(broker.pop(&Pop::partition("q", "frozen").group(GROUP).all()).await.is_empty());
         assert!(broker.pop(&Pop::queue("q").group(GROUP).all()).await.is_empty());
     }
-    for (broker, id) in [(&*a, "m0"), (&*b, "m1")] {
+    for (broker, id) in [(&**a, "m0"), (&*b, "m1")] {
         assert_eq!(broker.push_ids("q", "frozen", [id]).await[0].status, "queued", "no id is remembered");
     }
     let popped = a.pop(&Pop::queue("q").group(GROUP).all().auto_ack()).await;

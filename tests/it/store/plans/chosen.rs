@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, between_attempts, eventually};
+use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, eventually};
 
 /// Begins an entry of the server's log: who connected where.
 const ENTRY: &str = "entry of %a in %d: ";
@@ -215,11 +215,11 @@ fn is_scan_of_much(node: &Value) -> bool {
 }
 
 /// Pushes to a queue while a pop waits there.
-async fn hand_over(broker: &Client, queue: &str) {
+async fn hand_over(broker: &Broker, queue: &str) {
     let pop = Pop::queue(queue).group("g").all().wait_ms(5_000);
     for n in 0..10 {
         let push = async {
-            between_attempts().await;
+            broker.wait_until_parked(1).await;
             broker.push_ids(queue, "p", [n.to_string()]).await
         };
         let (popped, _) = tokio::join!(broker.pop(&pop), push);
@@ -229,7 +229,7 @@ async fn hand_over(broker: &Client, queue: &str) {
 
 /// Has everything said that is said all the time: pushes, pops of every kind, acks of both roads, transactions, seeks,
 /// listings; waits for retention and statistics.
-async fn load(broker: &Client, db: &Database, ns: &str) {
+async fn load(broker: &Broker, db: &Database, ns: &str) {
     let (kept, held, gathered) = (&format!("{ns}.kept"), &format!("{ns}.held"), &format!("{ns}.gathered"));
     let lanes = |queue: &str, lanes: usize, round: &str| -> Value {
         let item = |n: usize| json!({ "queue": queue, "partition": format!("p{n}"), "payload": n, "transactionId": format!("{round}{n}") });
