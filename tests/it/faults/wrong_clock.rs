@@ -289,7 +289,7 @@ async fn unordered_leases_expire_after_a_correction_even_if_they_are_extended() 
 async fn identically_built_servers_do_not_trust_each_others_snapshots() {
     let mut origins = Vec::new();
     for _ in 0..2 {
-        let server = Server::configured("autovacuum = off\nshared_buffers = 16MB\n");
+        let server = Server::with_new_identity("autovacuum = off\nshared_buffers = 16MB\n");
         let url = server.url("postgres");
         let _broker = BrokerProcess::on(&url).await;
         let pool = PgPool::connect(&url).await.unwrap();

@@ -5,7 +5,15 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 
+use super::turns;
+
 const PAUSE: Duration = Duration::from_millis(15);
+
+/// The wait for the test's turn must not count against the deadline.
+fn end_of(deadline: Duration) -> Instant {
+    turns::take();
+    Instant::now() + deadline
+}
 
 /// Polls until `condition` returns true, and fails the test at the deadline.
 #[track_caller]
@@ -19,7 +27,7 @@ pub fn eventually(deadline: Duration, condition: impl AsyncFnMut() -> bool) -> i
 
 /// Polls until `condition` returns true. Returns false if the deadline passes first.
 pub async fn comes_true(deadline: Duration, mut condition: impl AsyncFnMut() -> bool) -> bool {
-    let end = Instant::now() + deadline;
+    let end = end_of(deadline);
     while !condition().await {
         if Instant::now() >= end {
             return false;
@@ -34,7 +42,7 @@ pub async fn comes_true(deadline: Duration, mut condition: impl AsyncFnMut() -> 
 pub fn eventually_some<T>(deadline: Duration, mut attempt: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
     let place = std::panic::Location::caller();
     async move {
-        let end = Instant::now() + deadline;
+        let end = end_of(deadline);
         loop {
             if let Some(value) = attempt().await {
                 return value;
@@ -47,7 +55,7 @@ pub fn eventually_some<T>(deadline: Duration, mut attempt: impl AsyncFnMut() -> 
 
 /// Like [`comes_true`], for synchronous code such as starting a server or reaping a process.
 pub fn eventually_blocking(deadline: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + deadline;
+    let end = end_of(deadline);
     loop {
         if condition() {
             return true;

@@ -26,6 +26,14 @@ pub enum Upstream {
     Tcp(String, u16),
 }
 
+/// Where a new server's files come from.
+#[derive(Clone, Copy)]
+enum Origin<'a> {
+    Prepared,
+    Initdb,
+    Primary(&'a Server),
+}
+
 /// A PostgreSQL server that the harness started, or an external one.
 pub struct Server {
     base: String,
@@ -80,9 +88,14 @@ impl Server {
         Server::start(None, settings)
     }
 
+    /// Like `configured`, with its own system identifier. The other servers are copies of one cluster, and share theirs.
+    pub fn with_new_identity(settings: &str) -> Server {
+        Server::start_from(Origin::Initdb, None, None, settings)
+    }
+
     /// Like `configured`, for a server that takes its time from `clock`. Its standbys do so too.
     pub fn with_clock(clock: &Clock, settings: &str) -> Server {
-        Server::start_from(None, None, Some(clock), settings)
+        Server::start_from(Origin::Prepared, None, Some(clock), settings)
     }
 
     /// The server's log so far.
@@ -93,28 +106,29 @@ impl Server {
 
     /// A streaming standby of this server, with the same configuration.
     pub fn standby(&self) -> Server {
-        Server::start_from(Some(self), None, self.clock.as_ref(), "")
+        Server::start_from(Origin::Primary(self), None, self.clock.as_ref(), "")
     }
 
     fn start(tls: Option<&Tls>, settings: &str) -> Server {
-        Server::start_from(None, tls, None, settings)
+        Server::start_from(Origin::Prepared, tls, None, settings)
     }
 
-    fn start_from(primary: Option<&Server>, tls: Option<&Tls>, clock: Option<&Clock>, settings: &str) -> Server {
+    fn start_from(origin: Origin<'_>, tls: Option<&Tls>, clock: Option<&Clock>, settings: &str) -> Server {
         turns::take();
         let (bin, owner) = (binaries(), Owner::find());
         let dir = owner.new_directory();
         let data = dir.join("data");
-        match primary {
-            Some(primary) => {
+        match origin {
+            Origin::Prepared => prepared_cluster().copy_to(&data),
+            Origin::Initdb => initdb(&owner, &dir),
+            Origin::Primary(primary) => {
                 let mut backup = owner.command(&bin.join("pg_basebackup"), &dir);
                 backup.args(["--checkpoint=fast", "--write-recovery-conf", "--no-sync"]);
                 run(backup.args(["-d", &primary.url("postgres"), "-D"]).arg(&data));
             }
-            None => prepared_cluster().copy_to(&data),
         }
         let mut config = std::fs::OpenOptions::new().append(true).open(data.join("postgresql.conf")).unwrap();
-        if primary.is_none() {
+        if !matches!(origin, Origin::Primary(_)) {
             config.write_all(SETTINGS.as_bytes()).unwrap();
         }
         writeln!(config, "unix_socket_directories = '{}'", dir.display()).unwrap();
@@ -168,15 +182,20 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
     }
 }
 
+/// Creates a cluster in `dir/data`.
+fn initdb(owner: &Owner, dir: &Path) {
+    let mut command = owner.command(&binaries().join("initdb"), dir);
+    command.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C", "--no-sync"]);
+    run(command.args(["-D", "data"]));
+}
+
 /// A cluster that no server has run on.
 fn prepared_cluster() -> &'static Prepared {
     static CLUSTER: OnceLock<Prepared> = OnceLock::new();
     CLUSTER.get_or_init(|| {
         let owner = Owner::find();
         let dir = owner.new_directory();
-        let mut initdb = owner.command(&binaries().join("initdb"), &dir);
-        initdb.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C", "--no-sync"]);
-        run(initdb.args(["-D", "data"]));
+        initdb(&owner, &dir);
         let cluster = Prepared::copy_of(&dir.join("data"));
         std::fs::remove_dir_all(dir).unwrap();
         cluster

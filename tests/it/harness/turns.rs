@@ -14,8 +14,20 @@ use std::time::{Duration, Instant};
 use super::number;
 
 /// Parts of the names of the randomized histories.
-const HISTORIES: [&str; 6] =
-    ["history::", "histories::", "::dedup_model::", "::linearizable::", "::random_kills", "faults::processes::"];
+const HISTORIES: [&str; 11] = [
+    "histories::",
+    "::history::",
+    "::dedup_model::",
+    "::linearizable::",
+    "faults::processes::",
+    "::no_mix_of_operations",
+    "::poison_at_any_position",
+    "::random_kills",
+    "::single_messages_are_settled",
+    "::transactions_that_follow",
+    // Not a history, but its deadline needs the cores too.
+    "::a_push_over_very_many_partitions",
+];
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The time that a test gets to show its load before another may begin beyond the usual number.
@@ -47,7 +59,8 @@ struct Turn {
     began: Instant,
 }
 
-/// Waits until the calling test may run. Further calls, and calls from a test's tasks, return immediately.
+/// Waits until the calling test may run. Further calls, and calls from a test's tasks, return immediately. A test must not
+/// start a period of time before its first call.
 pub(super) fn take() {
     let thread = std::thread::current();
     // In a timed run every test is a history, and `.ci/randomized` chooses how many run concurrently.

@@ -64,11 +64,12 @@ async fn a_clean_stop_causes_no_scan() {
     let db = a.stop_keeping_the_database().await;
     parked.await.unwrap();
     wait_for_notification(&db, "is_last").await;
-    // This broker falls silent later, so the stopped one would be counted no later than this one.
-    let beat = json!({ "from": uuid::Uuid::new_v4(), "number": 1, "word": "Beat" }).to_string();
-    sqlx::query("SELECT pg_notify('regent', $1)").bind(beat).execute(&db.pool).await.unwrap();
-    eventually(2 * PATIENCE, async || b.metric("regent_peer_silences_total").await > silences).await;
-    assert_eq!(b.metric("regent_peer_silences_total").await, silences + 1.0);
+    // These two brokers fall silent together, and later than the stopped one. A single one could be mistaken for it.
+    let beats = [(); 2].map(|()| json!({ "from": uuid::Uuid::new_v4(), "number": 1, "word": "Beat" }).to_string());
+    let notify = sqlx::query("SELECT pg_notify('regent', beat) FROM unnest($1::text[]) AS beat");
+    notify.bind(beats.as_slice()).execute(&db.pool).await.unwrap();
+    eventually(2 * PATIENCE, async || b.metric("regent_peer_silences_total").await >= silences + 2.0).await;
+    assert_eq!(b.metric("regent_peer_silences_total").await, silences + 2.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

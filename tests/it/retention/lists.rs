@@ -266,7 +266,7 @@ async fn a_long_list_goes_in_several_steps_around_what_is_locked() {
 async fn a_look_for_work_reads_no_list_that_is_not_due() {
     const LISTS: i64 = 5_000;
     const LOOKS: usize = 40;
-    let broker = TestBroker::sweeping(Road::Fused).await;
+    let broker = TestBroker::cold(|config| config.retention.interval_ms = 40).await;
     broker.configure("q", json!({ "retentionEnabled": true, "retentionSeconds": 5_000 })).await;
     // The walk at the start would read all lists.
     broker.db.walked().await;

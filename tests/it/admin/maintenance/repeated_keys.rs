@@ -34,7 +34,7 @@ async fn keys_are_judged_by_when_they_were_accepted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_window_is_not_read_for_every_batch() {
     const STORED: i64 = 300;
-    let broker = TestBroker::start().await;
+    let broker = TestBroker::cold(|_| {}).await;
     for n in 0..STORED {
         push(&broker, "p", [format!("before{n}")]).await;
     }

@@ -77,13 +77,14 @@ async fn act(client: &Client, random: &mut StdRng) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_mix_of_operations_waits_in_a_circle() {
     let seed = seed();
-    let end = Instant::now() + Duration::from_secs(number("REGENT_IT_SECONDS").unwrap_or(SECONDS));
     let a = TestBroker::start().await;
     let b = a.another().await;
+    let end = Instant::now() + Duration::from_secs(number("REGENT_IT_SECONDS").unwrap_or(SECONDS));
     let workers = (0..WORKERS).map(|worker| {
         let client: Client = if worker % 2 == 0 { (*a).clone() } else { (*b).clone() };
         tokio::spawn(async move {
             let mut random = StdRng::seed_from_u64(seed ^ worker);
+            assert!(Instant::now() < end, "the time was up before this worker began");
             while Instant::now() < end {
                 act(&client, &mut random).await;
             }
