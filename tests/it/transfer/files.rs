@@ -24,7 +24,10 @@ async fn a_tenant_arrives_whole_and_keeps_working() {
     assert_eq!(billing.ids(), ["a3", "a4", "a5"]);
     assert!(target.ack("billing", billing.items("completed")).await.iter().all(|ack| ack.success));
     assert!(target.pop_reply(&Pop::partition("orders", "b \"é\"").group("other").all()).await.text.contains(PRETTY));
-    assert_eq!(target.pop(&Pop::queue("secrets").group("g")).await.messages[0].data, "confidential");
+    let secret = target.pop(&Pop::queue("secrets").group("g")).await;
+    assert_eq!(secret.messages[0].data, "confidential");
+    // Retention would postpone the hash of a leased message, if it reached the hash before the message.
+    assert!(target.ack("g", secret.items("completed")).await.iter().all(|ack| ack.success));
     let again =
         |queue, partition, id| json!({"queue": queue, "partition": partition, "transactionId": id, "payload": 1});
     let pushed = target
