@@ -36,7 +36,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: regent }
       containers:
         - name: regent
-          image: regent:0.5.0
+          image: regent:0.6.0
           env:
             - name: DATABASE_URL
               valueFrom: { secretKeyRef: { name: regent, key: database-url } }
