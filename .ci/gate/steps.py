@@ -52,7 +52,7 @@ STEPS = [
          after=("rust-client", "other-clients", "lint", "scripts", "functions", "scrape-intervals")),
     # Clippy locks the build folder, so it starts after the tests. It uses the CPU time that the suites leave while they wait.
     Step("clippy", "Clippy", ".ci/lint --only-clippy", needs=("compiler",), after=("build", "tests"), niceness=19),
-    suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "npm", load=100),
+    suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "npm", "openssl", load=100),
     suite("conformance", "The published Rust client's own suites", ".ci/conformance", "openssl", load=75),
     suite("workers", "Published clients with slow, failing and crashing jobs", f"tests/workers/run --binary {BROKER}", load=25),
     suite("load", "Short runs of the load scenarios", ".ci/load-smoke", "curl", load=75),

@@ -89,7 +89,8 @@ def two_brokers(case):
     gateway.faults["pop"] += [unavailable, lose_request]
 
     def pool(forward):
-        return respond(200, [{"success": False, "error": "pool"}] * len(gateway.seen("ack")[-1].body["acknowledgments"]))(forward)
+        result = {"success": False, "error": "pool", "code": "retryable"}
+        return respond(200, [result] * len(gateway.seen("ack")[-1].body["acknowledgments"]))(forward)
 
     gateway.faults["ack"] += [pool, unavailable, lose_response]
     case.push({name: {"gate": case.gate} for name in "stuvwxyz"})
