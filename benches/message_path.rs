@@ -218,6 +218,8 @@ fn rendering(c: &mut Criterion, rig: &Rig) {
         lease_seconds: Some(60),
         subscription: Subscription { mode: Some("all".into()), ..Subscription::default() },
         conflation: None,
+        wants_details: false,
+        fallback_deliveries_max: 0,
     };
     let answer = rig.runtime.block_on(popped(broker, &request));
     assert_eq!(answer.delivered.iter().map(|part| part.hashes.len()).sum::<usize>(), 1000);

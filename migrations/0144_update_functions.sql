@@ -1,4 +1,269 @@
+-- These functions gain an optional parameter, which keeps the calls of older brokers valid.
+DROP FUNCTION queen.ack_message(text, text, text, text, text, bigint, boolean);
+DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint, boolean);
+DROP FUNCTION queen.take_messages(int, int, bigint[], uuid, uuid[], float8[], int[], int[], int[], boolean[]);
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
+
+-- src/store/pop/functions/later_failures.sql
+CREATE OR REPLACE FUNCTION queen.later_failures(first bigint, failed bigint, expired_ends bigint[], lease_id uuid, INOUT retries int,
+    OUT marks bigint[], OUT ends_before bigint, OUT is_marked boolean)
+LANGUAGE plpgsql STRICT AS $$
+BEGIN
+    marks := ARRAY(SELECT mark FROM unnest(expired_ends) AS mark WHERE mark < -first);
+    IF queen.is_paced_lease(lease_id) THEN
+        IF retries > 0 AND failed > first AND -failed <> ALL (marks) THEN
+            marks := marks || -failed;
+            retries := retries - 1;
+        END IF;
+        is_marked := first > 0 AND -first = ANY (expired_ends);
+        retries := retries + is_marked::int;
+        ends_before := (SELECT -max(mark) FROM unnest(marks) AS mark);
+    END IF;
+    marks := nullif(marks, '{}');
+END $$;
+GRANT EXECUTE ON FUNCTION queen.later_failures TO PUBLIC;
+
+-- src/store/staged/functions/ack.sql
+CREATE OR REPLACE FUNCTION queen.ack_offset(lease_id text, partition_id text, log_offset bigint, status text DEFAULT 'completed',
+    reason text DEFAULT NULL, delay_ms bigint DEFAULT NULL, keep_lease boolean DEFAULT false)
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    IF (partition_id <> '' AND log_offset >= 0) IS NOT TRUE THEN
+        RAISE EXCEPTION 'partition_id and log_offset must be the partitionId and the offset that a pop with details=true returned'
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF current_setting('transaction_isolation') = 'read committed' THEN
+        -- The block below costs a subtransaction.
+        RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
+    END IF;
+    BEGIN
+        RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
+    EXCEPTION WHEN serialization_failure THEN
+        RAISE EXCEPTION 'use READ COMMITTED or a longer lease (leaseSeconds) if this repeats, because in % a renewal of the lease '
+            'during the transaction makes its ack fail: %', upper(current_setting('transaction_isolation')), SQLERRM
+            USING ERRCODE = 'serialization_failure', HINT = 'Regent''s workers renew a lease after a third of its time.';
+    END;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_offset FROM PUBLIC;
+
+-- src/store/staged/functions/ack_steps.sql
+CREATE OR REPLACE FUNCTION queen.ack_message(lease_id text, transaction_id text, status text, reason text, partition_id text, delay_ms bigint,
+    keep_lease boolean DEFAULT false, at_offset bigint DEFAULT NULL)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    partitions bigint[] := queen.lease_partitions(lease_id);
+    owner uuid := coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.tenant_without_entry());
+    partition_key bigint := partitions[1];
+    group_key int;
+    hash bytea;
+    held record;
+    policy record;
+    target bigint;
+    is_over boolean := true;
+    skips_messages boolean;
+    has_gap boolean := false;
+BEGIN
+    IF at_offset IS NULL AND (transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024) THEN
+        RAISE EXCEPTION 'transaction_id must be 1 to 1024 bytes long; to acknowledge the whole batch, call queen.ack(lease_id)'
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF status IS NULL OR status NOT IN ('completed', 'failed', 'retry', 'dlq') THEN
+        RAISE EXCEPTION 'status must be completed, failed, retry or dlq, got %', coalesce(quote_literal(status), 'null')
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF delay_ms NOT BETWEEN 0 AND 2592000000 THEN
+        RAISE EXCEPTION 'delay_ms must be from 0 to 2592000000 (30 days), got %', delay_ms USING ERRCODE = 'invalid_parameter_value';
+    ELSIF partition_key IS NULL THEN
+        IF queen.is_unordered_lease(lease_id) THEN
+            RETURN queen.ack_delivery(owner, lease_id::uuid, queen.xxh3(convert_to(transaction_id, 'UTF8')), status, reason,
+                                      queen.partition_in(partition_id::uuid), delay_ms, keep_lease, at_offset);
+        END IF;
+        PERFORM queen.refuse_lease();
+    END IF;
+    IF partition_id IS NOT NULL THEN
+        partition_key := queen.partition_in(partition_id::uuid);
+        IF (partition_key = ANY (partitions)) IS NOT TRUE THEN
+            PERFORM queen.refuse_lease();
+        END IF;
+    ELSIF cardinality(partitions) > 1 THEN
+        RAISE EXCEPTION 'partition_id is required because the lease covers % partitions', cardinality(partitions)
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    group_key := queen.leased_group(partition_key, lease_id::uuid);
+    -- The index is read backwards for the same reason as in queen.move_cursor.
+    SELECT c.group_id, c.committed, c.batch_end, c.attempt_start, c.lease_expires_at, c.batch_retry_count, c.not_before INTO held
+    FROM queen.log_consumers c
+    WHERE c.partition_id = partition_key AND c.group_id BETWEEN group_key AND group_key AND c.worker_id = lease_id::uuid
+      AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = c.group_id) = owner
+    ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c;
+    SELECT g.name AS group_name, g.conflation, q.id AS queue_id, q.name AS queue_name, q.retry_limit, q.retry_delay,
+           q.retry_backoff, q.retry_delay_max,
+           q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters
+    INTO policy FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = held.group_id;
+    IF policy.queue_id IS NULL OR held.lease_expires_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+
+    -- A conflating lease delivered only its last message.
+    IF at_offset IS NULL THEN
+        hash := queen.xxh3(convert_to(transaction_id, 'UTF8'));
+        target := queen.first_offset_of(partition_key, hash, CASE WHEN policy.conflation THEN held.batch_end ELSE held.committed + 1 END, held.batch_end);
+    ELSIF at_offset <= held.committed THEN
+        RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
+    ELSIF at_offset > held.batch_end OR policy.conflation AND at_offset < held.batch_end THEN
+        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', at_offset USING ERRCODE = 'QL003';
+    ELSE
+        target := at_offset;
+    END IF;
+    skips_messages := target > held.committed + 1 AND NOT policy.conflation
+        AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1));
+    -- If the id was already acknowledged in this batch and is not the next message, the call is a repeat. It must not skip ahead to
+    -- a later message with the same id.
+    IF target IS NULL OR skips_messages AND at_offset IS NULL THEN
+        IF (queen.offsets_of(partition_key, hash, coalesce(held.attempt_start, held.committed), held.committed)).lowest IS NOT NULL THEN
+            RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
+        ELSIF target IS NULL THEN
+            RAISE EXCEPTION 'unresolvable: transaction not in the ack window (hash purged or never pushed); if leased, the message redelivers'
+                USING ERRCODE = 'QL003', HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop with details=true and call queen.ack_offset.';
+        END IF;
+    END IF;
+
+    IF status = 'completed' THEN
+        is_over := target >= held.batch_end;
+        PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, is_over, false, CASE WHEN NOT is_over THEN held.not_before END);
+    ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
+        -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
+        -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
+        has_gap := skips_messages;
+        IF has_gap THEN
+            PERFORM set_config('queen.leases_with_gaps', concat(current_setting('queen.leases_with_gaps', true), lease_id::uuid), true);
+        END IF;
+        PERFORM queen.move_cursor(partition_key, held.group_id, held.committed,
+            held.batch_retry_count + CASE WHEN status = 'failed' THEN 1 ELSE 0 END, true, true,
+            CASE WHEN delay_ms = 0 THEN NULL
+                 WHEN delay_ms > 0 THEN clock_timestamp() + make_interval(secs => delay_ms / 1000.0)
+                 WHEN status = 'failed' AND policy.retry_delay > 0 THEN clock_timestamp()
+                     + queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.batch_retry_count)
+                 ELSE held.not_before END);
+        IF reason <> '' OR skips_messages THEN
+            PERFORM queen.keep_error(partition_key, held.group_id, target, lease_id::uuid, reason,
+                                     (SELECT q.encryption_enabled FROM queen.queues q WHERE q.id = policy.queue_id));
+        END IF;
+    ELSE
+        IF status = 'dlq' OR policy.dead_letters THEN
+            PERFORM queen.check_disk();
+            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, reason,
+                retry_count, base_offset, created_at, payload_bytes, frames)
+            SELECT owner, policy.queue_id, p.id, target, policy.group_name, policy.queue_name, p.name,
+                coalesce(nullif(ack_message.reason, ''), 'Retries exhausted'), held.batch_retry_count, s.base_offset, s.created_at, s.payload_bytes,
+                s.frames
+            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partition_key AND partition_key ORDER BY id DESC LIMIT 1) p
+            CROSS JOIN LATERAL (
+                SELECT * FROM queen.log_segments x WHERE x.partition_id = p.id AND x.base_offset <= target
+                ORDER BY x.base_offset DESC LIMIT 1) s
+            WHERE p.log_start <= target AND s.base_offset + s.message_count > target;
+            IF NOT FOUND THEN
+                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
+            END IF;
+        END IF;
+        PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, true, true, NULL);
+    END IF;
+    IF is_over AND NOT has_gap AND cardinality(partitions) > 1 THEN
+        INSERT INTO queen.settled_partitions VALUES (ack_message.lease_id::uuid, partition_key) ON CONFLICT DO NOTHING;
+    END IF;
+    PERFORM queen.ring();
+    RETURN is_over;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_message FROM PUBLIC;
+
+-- src/store/staged/functions/roles.sql
+CREATE OR REPLACE PROCEDURE queen.grant_ack(role regrole, tenant uuid DEFAULT NULL)
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    CALL queen.grant_push(role, tenant);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION queen.ack(text), queen.ack(uuid), queen.ack(text, text, text, text, text), '
+        'queen.ack(text, text, text, text, bigint, text), queen.ack(text, text, text, bigint, text), '
+        'queen.ack(text, text, text, boolean, bigint, text, text), queen.ack_offset TO %s', role);
+END $$;
+REVOKE ALL ON PROCEDURE queen.grant_ack FROM PUBLIC;
+
+-- src/store/unordered/functions/ack.sql
+CREATE OR REPLACE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint,
+    keep_lease boolean DEFAULT false, at_offset bigint DEFAULT NULL)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    -- A pop by label has a group on each of its queues, so the group of an offset depends on the partition.
+    reader constant int := (SELECT group_id FROM queen.deliveries WHERE lease_id = lease AND due_at > clock_timestamp()
+                                AND (at_offset IS NULL OR partition_id + 0 = partition) LIMIT 1);
+    named record;
+    held record;
+    policy record;
+    due timestamptz;
+    is_last boolean;
+BEGIN
+    IF NOT queen.owns_group(owner, reader) THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+    IF at_offset IS NULL THEN
+        SELECT min(d.partition_id) AS partition_id, min(d.log_offset) AS log_offset, count(DISTINCT d.partition_id) AS partitions INTO named
+        FROM queen.deliveries d, queen.hash_at(d.partition_id, d.log_offset) stored
+        WHERE d.lease_id = lease AND stored = hash AND d.partition_id = coalesce(partition, d.partition_id);
+        IF named.partitions = 0 THEN
+            RAISE EXCEPTION 'unresolvable: the lease has no unfinished message with this transaction id' USING ERRCODE = 'QL003',
+                HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop with details=true and call queen.ack_offset.';
+        ELSIF named.partitions > 1 THEN
+            RAISE EXCEPTION 'partition_id is required because the lease has this transaction id in % partitions', named.partitions
+                USING ERRCODE = 'invalid_parameter_value';
+        END IF;
+        SELECT ctid, * INTO held FROM queen.deliveries
+        WHERE lease_id = lease AND partition_id + 0 = named.partition_id AND log_offset + 0 = named.log_offset FOR UPDATE;
+    ELSE
+        -- IS TRUE keeps the planner from the index of leases, where it would read the whole batch.
+        SELECT ctid, * INTO held FROM queen.deliveries
+        WHERE partition_id = partition AND group_id = reader AND log_offset = at_offset AND (lease_id = lease) IS TRUE FOR UPDATE;
+        IF NOT FOUND THEN
+            RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', at_offset USING ERRCODE = 'QL003';
+        END IF;
+    END IF;
+    SELECT g.name AS group_name, q.* INTO policy
+    FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = held.group_id;
+    is_last := NOT EXISTS (SELECT FROM queen.deliveries WHERE lease_id = lease AND ctid <> held.ctid);
+    IF policy.id IS NULL OR held.due_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+
+    IF status = 'retry' OR status = 'failed' AND held.failures < policy.retry_limit THEN
+        due := clock_timestamp() + CASE WHEN delay_ms IS NOT NULL THEN make_interval(secs => delay_ms / 1000.0)
+            WHEN status = 'failed' AND policy.retry_delay > 0
+            THEN queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.failures) ELSE '0' END;
+        UPDATE queen.deliveries SET lease_id = NULL, is_final = false, started_at = clock_timestamp(), due_at = due,
+            failures = failures + (status = 'failed')::int WHERE ctid = held.ctid;
+    ELSE
+        IF status = 'dlq' OR status = 'failed' AND (policy.dead_letter_queue OR policy.dlq_after_max_retries) THEN
+            PERFORM queen.check_disk();
+            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name,
+                reason, retry_count, base_offset, created_at, payload_bytes, frames)
+            SELECT owner, policy.id, p.id, held.log_offset, policy.group_name, policy.name, p.name,
+                   coalesce(nullif(error, ''), 'Retries exhausted'), held.failures, s.base_offset, s.created_at, s.payload_bytes, s.frames
+            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN held.partition_id AND held.partition_id ORDER BY id DESC LIMIT 1) p,
+                 LATERAL (SELECT * FROM queen.log_segments WHERE partition_id = p.id AND base_offset <= held.log_offset
+                          ORDER BY base_offset DESC LIMIT 1) s
+            WHERE p.log_start <= held.log_offset AND s.base_offset + s.message_count > held.log_offset;
+            IF NOT FOUND THEN
+                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
+            END IF;
+        END IF;
+        DELETE FROM queen.deliveries WHERE ctid = held.ctid;
+    END IF;
+    INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed, keeps_lease)
+    VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int, keep_lease);
+    IF due IS NOT NULL AND error <> '' THEN
+        PERFORM queen.keep_error(held.partition_id, held.group_id, held.log_offset, lease, error, policy.encryption_enabled);
+    END IF;
+    PERFORM queen.ring();
+    RETURN is_last OR status <> 'completed' AND NOT keep_lease;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_delivery FROM PUBLIC;
 
 -- src/store/unordered/functions/classes.sql
 CREATE OR REPLACE FUNCTION queen.class_immediate() RETURNS int LANGUAGE sql IMMUTABLE AS $$ SELECT 1 $$;
@@ -328,7 +593,7 @@ GRANT EXECUTE ON FUNCTION queen.receive_due TO PUBLIC;
 
 -- src/store/unordered/functions/take.sql
 CREATE OR REPLACE FUNCTION queen.take_messages(queue int, reader int, partitions bigint[], reaper uuid, leases uuid[], seconds float8[],
-    wanted int[], widths int[], shares int[], is_empty boolean[])
+    wanted int[], widths int[], shares int[], is_empty boolean[], fallback_deliveries_max int DEFAULT 0)
 RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8)
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -365,6 +630,8 @@ BEGIN
         kind := 'stale';
         RETURN NEXT;
         RETURN;
+    ELSIF fallback_deliveries_max > 0 AND options.deliveries_max = 0 THEN
+        options.deliveries_max := fallback_deliveries_max;
     END IF;
 
     FOREACH partition IN ARRAY partitions LOOP
@@ -582,3 +849,16 @@ END $$;
 GRANT EXECUTE ON FUNCTION queen.take_due TO PUBLIC;
 
 -- END functions
+
+-- Every role that can acknowledge a message by its id can also do so by its offset.
+DO $$
+DECLARE
+    grantee text;
+BEGIN
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.oid = 'queen.ack(text, text, text, text, text)'::regprocedure
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION queen.ack_offset TO %s', grantee);
+    END LOOP;
+END $$;

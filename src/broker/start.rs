@@ -51,6 +51,7 @@ use crate::broker::notify::peers::Peers;
 use crate::broker::pop::allowances::Allowances;
 use crate::broker::pop::autopilot::Autopilot;
 use crate::broker::pop::claim_fusion::ClaimFusion;
+use crate::broker::pop::details::SetbackReads;
 use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
@@ -271,6 +272,7 @@ impl Broker {
             reads: reads.clone(),
             memory: memory.clone(),
             grants: grants.clone(),
+            setbacks: SetbackReads::over(&store, config.pop.pop_workers, waiting_max),
             lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
             skipping: skipping.clone(),
             lease_returns: lease_returns.clone(),

@@ -104,6 +104,9 @@ fn render(ids: &[Cow<'_, str>], results: &[AckItemResult]) -> Vec<u8> {
         flag(out, ",\"success\":", success);
         out.extend_from_slice(b",\"error\":");
         json::optional_string(out, answer.outcome.as_ref().err().map(ToString::to_string).as_deref());
+        if let Err(error) = &answer.outcome {
+            json::string_after(out, b",\"code\":", error.code());
+        }
         flag(out, ",\"leaseReleased\":", answer.lease_released);
         flag(out, ",\"dlq\":", dlq);
         flag(out, ",\"noop\":", noop);
@@ -139,7 +142,7 @@ mod tests {
             concat!(
                 r#"[{"index":0,"transactionId":"a","success":true,"error":null,"leaseReleased":true,"dlq":true,"noop":false},"#,
                 r#"{"index":1,"transactionId":"","success":true,"error":null,"leaseReleased":false,"dlq":false,"noop":true,"conflated":9},"#,
-                r#"{"index":2,"transactionId":"\u0001\"","success":false,"error":"invalid input syntax for type uuid: \"a\"b\"","leaseReleased":false,"dlq":false,"noop":false}]"#,
+                r#"{"index":2,"transactionId":"\u0001\"","success":false,"error":"invalid input syntax for type uuid: \"a\"b\"","code":"rejected","leaseReleased":false,"dlq":false,"noop":false}]"#,
             )
         );
         assert_eq!(render(&[], &[]), b"[]");

@@ -9,12 +9,13 @@ use axum::{Extension, Json};
 use percent_encoding::percent_decode_str;
 use uuid::Uuid;
 
-use super::error::{ApiResult, custom_error};
+use super::error::{ApiError, ApiResult, custom_error};
 use super::json;
 use super::state::AppState;
 use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::catalog::groups::{Policy, Subscription};
+use crate::broker::catalog::options::DELIVERIES_MAX;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::Frame;
@@ -28,7 +29,7 @@ use crate::http::request::handoff::Handoff;
 use crate::http::routes::message_schemas::{POP_ERROR, POP_RESPONSES};
 use crate::http::routes::parameters::{Kind, LABELS, Parameter};
 use crate::http::routes::{Route, route};
-use crate::ids::{QUEUE_MODE_GROUP, QueueName};
+use crate::ids::{Offset, QUEUE_MODE_GROUP, QueueName};
 use crate::input::duration::Unit;
 use crate::spans;
 
@@ -249,6 +250,15 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
             from: query.text("subscriptionFrom").map(str::to_owned),
         },
         conflation,
+        wants_details: query.boolean("details")?.unwrap_or(false),
+        fallback_deliveries_max: fallback_deliveries_max(query)?,
+    })
+}
+
+fn fallback_deliveries_max(query: &Query) -> ApiResult<u16> {
+    let given = query.integer("fallbackMaxDeliveries")?.unwrap_or(0);
+    u16::try_from(given).ok().filter(|limit| i32::from(*limit) <= DELIVERIES_MAX).ok_or_else(|| {
+        ApiError::BadRequest(format!("fallbackMaxDeliveries must be from 0 to {DELIVERIES_MAX}, got {given}"))
     })
 }
 
@@ -284,11 +294,15 @@ pub fn render(
         // The fields that all messages of a partition share are encoded once and then copied.
         let tail = tail_of(broker, request, part, lease);
         for run in &part.runs {
-            render_run(&mut out, broker, part.span.queue.qualified_name(), run, &tail, &mut is_first);
+            render_run(&mut out, broker, part, run, request.wants_details, &tail, &mut is_first);
         }
     }
     let partitions = delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition).count();
     json::integer_after(&mut out, b"],\"partitionsClaimed\":", partitions as i64);
+    if let Some(first) = first.filter(|_| request.wants_details) {
+        let is_unordered = first.span.claimed.lease_id.is_unordered();
+        out.extend_from_slice(if is_unordered { b",\"ordered\":false" } else { b",\"ordered\":true" });
+    }
     if policy.conflation {
         out.extend_from_slice(b",\"conflation\":true");
     }
@@ -322,14 +336,35 @@ fn tail_of(broker: &Broker, request: &PopRequest, part: &Delivered, lease: &str)
     tail
 }
 
-fn render_run(out: &mut Vec<u8>, broker: &Broker, queue: QueueName<&str>, run: &Run, tail: &[u8], is_first: &mut bool) {
-    let created_at = json::timestamp(run.created_at);
+fn render_run(
+    out: &mut Vec<u8>,
+    broker: &Broker,
+    part: &Delivered,
+    run: &Run,
+    wants_details: bool,
+    tail: &[u8],
+    is_first: &mut bool,
+) {
+    let (queue, created_at) = (part.span.queue.qualified_name(), json::timestamp(run.created_at));
+    let mut offsets = run.offsets();
     for frame in run.messages() {
         if !std::mem::take(is_first) {
             out.push(b',');
         }
         render_message(out, broker, queue, &frame, &created_at);
+        if wants_details && let Some(offset) = offsets.next() {
+            render_details(out, part, offset);
+        }
         out.extend_from_slice(tail);
+    }
+}
+
+fn render_details(out: &mut Vec<u8>, part: &Delivered, offset: Offset) {
+    json::integer_after(out, b",\"offset\":", offset.0);
+    json::integer_after(out, b",\"attempt\":", i64::from(part.attempt_at(offset)));
+    json::integer_after(out, b",\"failures\":", i64::from(part.failures_at(offset)));
+    if part.span.conflating {
+        json::integer_after(out, b",\"skipped\":", offset.0 - part.span.claimed.first.0);
     }
 }
 
@@ -397,5 +432,15 @@ const POP_OPTIONS: &[Parameter] = &[
         "autopilot",
         Kind::Boolean,
         "Let the broker choose `batch` and `partitions` if they are omitted; default false",
+    ),
+    Parameter::new(
+        "details",
+        Kind::Boolean,
+        "Report whether the batch is `ordered`, and each message's `offset`, `attempt` and `failures`; default false",
+    ),
+    Parameter::new(
+        "fallbackMaxDeliveries",
+        Kind::Integer,
+        "The `maxDeliveries` to apply if the queue sets none and keeps dead letters; default 0, which means no limit",
     ),
 ];

@@ -71,7 +71,7 @@ fn copies_of_shared_fragments_are_current() {
     assert_copied(&["insert_segments", "append"], partition_created_at!());
     assert_copied(&["advance"], clear_finished_attempt!("c.batch_end"));
     assert_copied(&["read_partitions"], first_since!("u.since"));
-    assert_copied(&["settle"], clear_finished_attempt!("u.new_committed"));
+    assert_copied(&["settle"], &clear_finished_attempt!("u.new_committed").replace(", attempt_end", ",…attempt_end"));
 }
 
 #[test]

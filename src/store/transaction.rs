@@ -11,7 +11,6 @@ use crate::ids::{GroupId, Offset, PartitionId, TenantId};
 use crate::store::Connection;
 use crate::store::ack::cursors::{CursorWrite, SpanRead, decode_span};
 use crate::store::ack::letters::{FiledLetter, bind_letters};
-use crate::store::catalog::columns::clear_finished_attempt;
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTx;
@@ -146,9 +145,13 @@ impl AppendTx {
         let (moved, xid): (i64, String) = sqlx::query_as(concat!(
             "WITH moved AS ( \
                UPDATE queen.log_consumers c SET committed = n.committed, \
-                 total_consumed = c.total_consumed + (n.committed - c.committed), batch_retry_count = n.retries, ",
-            clear_finished_attempt!("n.committed"),
-            ", batch_end = CASE WHEN n.release THEN NULL ELSE c.batch_end END, \
+                 total_consumed = c.total_consumed + (n.committed - c.committed), batch_retry_count = n.retries, \
+                 attempts = CASE WHEN c.attempt_end > n.committed THEN CASE WHEN NOT n.is_next_unstarted THEN c.attempts \
+                   WHEN c.attempt_start > n.committed THEN greatest(c.attempts - 1, 0) ELSE 0 END END, \
+                 attempt_start = CASE WHEN c.attempt_end > n.committed \
+                   THEN greatest(c.attempt_start, CASE WHEN n.is_next_unstarted THEN n.committed + 1 END) END, \
+                 attempt_end = CASE WHEN c.attempt_end > n.committed THEN c.attempt_end END, \
+                 batch_end = CASE WHEN n.release THEN NULL ELSE c.batch_end END, \
                  released_end = greatest(c.released_end, CASE WHEN n.release AND c.batch_end > n.committed THEN c.batch_end END), \
                  last_error = CASE WHEN n.committed = c.committed THEN c.last_error END, \
                  worker_id = CASE WHEN n.release THEN NULL ELSE c.worker_id END, \
@@ -157,8 +160,8 @@ impl AppendTx {
                    WHEN n.release AND c.not_before IS NULL THEN NULL ELSE c.lease_acquired_at END, \
                  not_before = CASE WHEN n.held IS NULL THEN c.not_before \
                    WHEN n.held > 0 THEN statement_timestamp() + make_interval(secs => n.held) END \
-               FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[], $5::boolean[], $6::float8[]) \
-                 AS n (partition_id, group_id, committed, retries, release, held), \
+               FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[], $5::boolean[], $6::float8[], $7::boolean[]) \
+                 AS n (partition_id, group_id, committed, retries, release, held, is_next_unstarted), \
                  LATERAL (SELECT ctid AS place FROM queen.log_consumers WHERE partition_id = n.partition_id AND",
             newest!("group_id", "n.group_id"),
             ") l \
@@ -171,6 +174,7 @@ impl AppendTx {
         .bind(moves.iter().map(|m| m.write.retry_count).collect::<Vec<_>>())
         .bind(moves.iter().map(|m| m.write.release).collect::<Vec<_>>())
         .bind(moves.iter().map(|m| m.write.not_before.seconds()).collect::<Vec<_>>())
+        .bind(moves.iter().map(|m| m.write.is_next_unstarted).collect::<Vec<_>>())
         .fetch_one(&mut *self.tx)
         .timed("moving cursors")
         .await?;

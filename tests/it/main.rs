@@ -43,6 +43,7 @@ mod timers;
 mod transaction;
 mod transfer;
 mod unordered;
+mod workers;
 mod writers;
 
 /// The allocator of the broker binary. Most brokers of these tests run in this process.

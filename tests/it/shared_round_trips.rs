@@ -267,3 +267,20 @@ async fn retention() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redeliveries_with_details() {
+    let site = Site::start().await;
+    site.expect_sharing(async |name| {
+        for ordered in [true, false] {
+            let queue = format!("{name}-{ordered}");
+            site.fill(&queue, ordered, 1).await;
+            let pop = || Pop::queue(&queue).set("details", true).set("fallbackMaxDeliveries", 5);
+            let first = concurrently(async |_| take(&site.broker, pop(), 1).await).await;
+            site.acknowledge(first.iter().flatten().map(|message| message.item("failed")).collect()).await;
+            let again = site.step(&format!("ordered: {ordered}"), async |_| take(&site.broker, pop(), 1).await).await;
+            assert!(again.iter().flatten().all(|message| message.failures == Some(1)));
+        }
+    })
+    .await;
+}

@@ -53,10 +53,13 @@ pub struct AckItem {
     pub status: AckStatus,
     /// The client's error text, which is stored as the last error or with the dead letter. It is never an empty string.
     pub reason: Option<Box<str>>,
-    /// The redelivery delay that the client requested with `delayMs`.
+    /// The redelivery delay that the client requested.
     pub delay: Option<AckDelay>,
     /// Whether a nack on an unordered queue leaves the other messages of its partition leased (`keepLease`).
     pub keeps_lease: bool,
+    /// Whether the consumer ran the message (`started`). A nack that says either also reports that the later messages
+    /// of an ordered partition have not run.
+    pub has_started: Option<bool>,
 }
 
 /// The reason why an ack item was rejected. The error texts are part of the HTTP protocol.
@@ -100,6 +103,23 @@ pub enum AckError {
     /// PostgreSQL rejected the statement with this message.
     #[error("{0}")]
     Database(Arc<str>),
+}
+
+impl AckError {
+    /// The `code` of the result, from which a client decides what to do next.
+    pub fn code(&self) -> &'static str {
+        match self {
+            AckError::FlushFailed | AckError::Pool | AckError::Fenced(_) => "retryable",
+            AckError::AlreadyCommitted => "already_completed",
+            AckError::InvalidLease | AckError::ConsumerNotFound => "lease_lost",
+            AckError::LeaseRequired
+            | AckError::Unresolvable
+            | AckError::DlqRejected
+            | AckError::NotOwned
+            | AckError::NotUuid(_)
+            | AckError::Database(_) => "rejected",
+        }
+    }
 }
 
 /// The outcome of a successful ack item.

@@ -135,6 +135,7 @@ mod tests {
             reason: None,
             delay: None,
             keeps_lease: false,
+            has_started: None,
         }
     }
 

@@ -1,7 +1,5 @@
 //! The status and the redelivery delay that a client sends for each acknowledged message.
 
-use std::time::Duration;
-
 /// A negative acknowledgement (nack). For one message, `Dlq` overrides `Failed`, which overrides `Retry` (invariant
 /// I4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,20 +36,25 @@ impl AckStatus {
     }
 }
 
-/// The `delayMs` of an ack: how long the consumer wants to wait for the redelivery, in milliseconds.
+/// How long the consumer wants to wait for the redelivery, in milliseconds. An exact delay sorts above any fallback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AckDelay(u32);
+pub enum AckDelay {
+    /// `fallbackDelayMs`, which applies to a `failed` ack if the queue has no `retryDelay`.
+    Fallback(u32),
+    /// `delayMs`.
+    Exact(u32),
+}
 
 impl AckDelay {
     /// The longest delay: 30 days.
     pub const MS_MAX: u32 = 30 * 86_400_000;
 
     /// Returns `None` unless `ms` is an integer from 0 to [`AckDelay::MS_MAX`].
-    pub fn of_ms(ms: f64) -> Option<AckDelay> {
-        (ms.fract() == 0.0 && (0.0..=f64::from(AckDelay::MS_MAX)).contains(&ms)).then_some(AckDelay(ms as u32))
+    pub fn checked_ms(ms: f64) -> Option<u32> {
+        (ms.fract() == 0.0 && (0.0..=f64::from(AckDelay::MS_MAX)).contains(&ms)).then_some(ms as u32)
     }
 
-    pub fn duration(self) -> Duration {
-        Duration::from_millis(self.0.into())
+    pub fn of(exact_ms: Option<u32>, fallback_ms: Option<u32>) -> Option<AckDelay> {
+        exact_ms.map(AckDelay::Exact).or(fallback_ms.map(AckDelay::Fallback))
     }
 }

@@ -13,7 +13,7 @@ use crate::store::catalog::queues::{Backoff, QueueOptions};
 
 /// The upper limit of the `maxDeliveries` option. A cursor row stores one offset for each lease that expired without an
 /// ack, so this limit also bounds the size of that row.
-const DELIVERIES_MAX: i32 = 1000;
+pub const DELIVERIES_MAX: i32 = 1000;
 const BACKOFF_MAX: f64 = 100.0;
 /// The upper limit of `maxConcurrency`. Each pop of such a queue checks all of its group's leases.
 const CONCURRENCY_MAX: i32 = 10_000;

@@ -233,6 +233,7 @@ impl Leaser {
             shared_lease_id: lease_id,
             is_paced: self.is_paced(request, conflating),
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
+            fallback_deliveries_max: request.fallback_deliveries_max(&queue.options),
             is_auto_ack: request.auto_ack,
             conflating,
             by_label: matches!(request.scope, Scope::Labels(_)),

@@ -107,6 +107,7 @@ pub struct Claimer<'a> {
     /// the lease id is then derived from the partition id.
     pub shared_lease_id: Option<LeaseId>,
     pub lease_seconds: i64,
+    pub fallback_deliveries_max: i32,
     /// Whether the broker chose the size of the batch.
     pub is_paced: bool,
     pub is_auto_ack: bool,
@@ -231,6 +232,7 @@ impl Claimer<'_> {
             candidates,
             takes_suspect: claims.spans.is_empty(),
             by_label: self.by_label,
+            fallback_deliveries_max: self.fallback_deliveries_max,
             ..claim_for(queue, group, budget, self.lease_seconds, self.conflating)
         };
         self.fusion.claim(claim).await
@@ -272,6 +274,7 @@ pub(super) fn claim_for(queue: &Queue, group: GroupId, budget: Budget, lease_sec
         window_messages: WINDOW_MESSAGES,
         conflating,
         deliveries_max: queue.options.max_deliveries,
+        fallback_deliveries_max: 0,
         takes_suspect: true,
         by_label: false,
     }

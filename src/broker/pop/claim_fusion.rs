@@ -383,6 +383,7 @@ mod tests {
             window_messages: 0,
             conflating: false,
             deliveries_max: 0,
+            fallback_deliveries_max: 0,
             takes_suspect: true,
             by_label: false,
         }

@@ -8,6 +8,7 @@ use crate::broker::messages::cache::OpenSegment;
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash, escaped_len};
 use crate::store::messages::segments::Span;
+use crate::store::pop::setbacks::Setbacks;
 
 /// The estimated JSON overhead of one message in a response, excluding its payload and its partition and group names.
 const MESSAGE_BYTES: usize = 400;
@@ -16,6 +17,7 @@ const MESSAGE_BYTES: usize = 400;
 #[derive(Debug)]
 pub struct Run {
     frames: Frames,
+    base_offset: Offset,
     skip: usize,
     take: usize,
     /// The indexes in the segment of the messages to omit, in ascending order.
@@ -30,6 +32,12 @@ impl Run {
         // `read_run` has already decoded these messages successfully, so `filter_map` discards no error.
         let spanned = self.frames.iter().filter_map(Result::ok).enumerate().skip(self.skip).take(self.take);
         spanned.filter(|(index, _)| self.hidden.binary_search(index).is_err()).map(|(_, frame)| frame)
+    }
+
+    /// The offsets of [`Run::messages`].
+    pub fn offsets(&self) -> impl Iterator<Item = Offset> {
+        let shown = (self.skip..self.skip + self.take).filter(|index| self.hidden.binary_search(index).is_err());
+        shown.map(|index| Offset(self.base_offset.0 + index as i64))
     }
 }
 
@@ -47,6 +55,8 @@ pub struct Delivered {
     pub bytes: usize,
     /// The offset right after the delivered messages, if the message there is hidden from the consumer group.
     pub skipped: Option<Offset>,
+    /// Set for a redelivery to a pop with `details=true`.
+    pub setbacks: Option<Box<Setbacks>>,
 }
 
 impl Delivered {
@@ -89,8 +99,15 @@ pub fn deliver(
         .into_iter()
         .zip(segments)
         .map(|(span, segments)| {
-            let mut delivered =
-                Delivered { span, runs: Vec::new(), hashes: Vec::new(), end: None, bytes: 0, skipped: None };
+            let mut delivered = Delivered {
+                span,
+                runs: Vec::new(),
+                hashes: Vec::new(),
+                end: None,
+                bytes: 0,
+                skipped: None,
+                setbacks: None,
+            };
             let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
                 if bytes_left.is_none()
@@ -151,7 +168,14 @@ fn read_run(
         take = index + 1 - skip;
     }
     if take > 0 {
-        delivered.runs.push(Run { frames, skip, take, hidden, created_at: segment.created_at });
+        delivered.runs.push(Run {
+            frames,
+            base_offset: segment.base_offset,
+            skip,
+            take,
+            hidden,
+            created_at: segment.created_at,
+        });
     }
     Ok(!cut)
 }

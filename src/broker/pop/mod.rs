@@ -19,6 +19,7 @@ pub mod claim;
 pub mod claim_fusion;
 mod deadline;
 pub mod delivery;
+pub mod details;
 mod detours;
 pub mod discovery;
 mod empty_polls;
@@ -134,6 +135,7 @@ pub struct Deliverer {
     pub grants: Grants,
     /// Stores which partitions a multi-partition lease covers.
     pub lease_lists: lease_lists::LeaseLists,
+    pub setbacks: details::SetbackReads,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
     /// messages.
     pub skipping: Skipping,

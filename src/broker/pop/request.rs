@@ -8,6 +8,7 @@ use crate::broker::catalog::groups::Subscription;
 use crate::broker::error::BrokerResult;
 use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
+use crate::store::catalog::queues::QueueOptions;
 
 /// The maximum number of messages in one pop response.
 pub const BATCH_MAX: i64 = 10_000;
@@ -65,8 +66,20 @@ pub struct PopRequest {
     pub subscription: Subscription,
     /// Whether the request asks for only the newest message of each partition (conflation). `None` if it does not say.
     pub conflation: Option<bool>,
+    /// Whether the response describes each message's offset and earlier runs (`details`).
+    pub wants_details: bool,
+    /// The value of `fallbackMaxDeliveries`, or 0.
+    pub fallback_deliveries_max: u16,
     /// Set if the messages are hidden for a visibility timeout, and later deleted by receipt.
     pub receive: Option<Box<ReceiveRules>>,
+}
+
+impl PopRequest {
+    /// The limit that this pop applies in place of the queue's `maxDeliveries`, or 0. It never makes a queue drop a message.
+    pub(super) fn fallback_deliveries_max(&self, options: &QueueOptions) -> i32 {
+        let applies = options.max_deliveries == 0 && (options.dead_letter_queue || options.dlq_after_max_retries);
+        if applies { self.fallback_deliveries_max.into() } else { 0 }
+    }
 }
 
 /// The parameters that an SQS receive adds to a pop.

@@ -69,6 +69,7 @@ impl Deliverer {
             let seconds = delivered.iter().map(seconds_of).max().unwrap_or_default();
             self.lease_lists.record(LeaseList { lease, partitions, seconds }).await?;
         }
+        self.add_setbacks(request, &mut delivered).await?;
         let group: Arc<str> = request.group.as_str().into();
         for part in &delivered {
             self.grants.granted(&group, part, Duration::from_secs(seconds_of(part) as u64));

@@ -59,6 +59,7 @@ impl Leaser {
             partitions: budget.partitions,
             shares: 1,
             is_empty: lease.is_none(),
+            fallback_deliveries_max: claimer.fallback_deliveries_max,
         };
         let took = loop {
             let is_last =
@@ -111,6 +112,7 @@ impl Deliverer {
         }
         let held = self.reserve_response(held, bytes + delivery::response_bytes(&delivered, &request.group)).await?;
         let Some(lease) = delivered.first().map(|part| part.span.claimed.lease_id) else { return Ok(Served::Skipped) };
+        self.add_setbacks(request, &mut delivered).await?;
         let leases = std::mem::take(&mut claims.leases);
         if request.auto_ack {
             return Box::pin(self.acknowledge(delivered, leases, held)).await;

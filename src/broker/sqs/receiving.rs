@@ -46,6 +46,8 @@ impl PopRequest {
             lease_seconds: Some(rules.visibility_seconds.into()),
             subscription: Subscription { mode: None, from: None },
             conflation: None,
+            wants_details: false,
+            fallback_deliveries_max: 0,
             receive: Some(Box::new(rules)),
         }
     }

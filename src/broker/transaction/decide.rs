@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::bundle::{AckPart, Job, PushPart, Refusal, StoredAt, Verdict};
+use crate::broker::ack::AckItem;
 use crate::broker::ack::last_errors::seal_all;
 use crate::broker::ack::outcome::{Change, change_of, last_error_of, policy_of, position_of, resolved, write_of};
 use crate::broker::ack::resolve::decision::{self, AckStatus, Effect, Location, ResolvedItem};
@@ -289,7 +290,7 @@ impl<'a> Decider<'a> {
                 } else if effect.effect.cursor(found.row.committed) > found.row.committed {
                     self.errors.remove(&(part.partition, effect.group));
                 }
-                found.take(&effect.effect);
+                found.take(&effect.effect, &part.items);
             }
         }
         placed
@@ -321,11 +322,11 @@ impl<'a> Decider<'a> {
 }
 
 impl Found {
-    fn take(&mut self, effect: &Effect) {
+    fn take(&mut self, effect: &Effect, items: &[AckItem]) {
         if *effect == Effect::Nothing {
             return;
         }
-        let (mut write, change) = (write_of(effect, &self.row), change_of(&self.row, effect));
+        let (mut write, change) = (write_of(effect, &self.row, items), change_of(&self.row, effect));
         if let Some(before) = self.write {
             write.release |= before.release;
             if write.not_before == NotBefore::Keep {

@@ -106,7 +106,8 @@ impl Fields<'_> {
             ("historySeconds", self.history_seconds),
             ("retries", self.retries),
             ("attempts", self.attempts),
-            ("expiredLeaseEnds", self.expired_lease_ends.iter().flatten().copied().min().filter(|end| *end < -1)),
+            // Claims negate the negative entries (`queen.later_failures`), which must not overflow.
+            ("expiredLeaseEnds", self.expired_lease_ends.iter().flatten().copied().find(|end| *end == i64::MIN)),
         ];
         let negative = counters.into_iter().find(|(_, count)| count.is_some_and(i64::is_negative));
         negative.map_or(Ok(()), |(field, _)| Err(format!("{field} must not be negative")))

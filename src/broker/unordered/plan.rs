@@ -2,14 +2,13 @@
 //! named message is still under its lease.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::time::Duration;
 
 use uuid::Uuid;
 
 use super::Unordered;
 use super::segments::Segment;
 use crate::broker::ack::outcome::letter_of;
-use crate::broker::ack::resolve::backoff;
+use crate::broker::ack::resolve::backoff::RetryDelays;
 use crate::broker::ack::statements::requests::MessagesOf;
 use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
 use crate::broker::ack::status::{AckStatus, Signal};
@@ -191,16 +190,15 @@ fn signal_of(item: &AckItem) -> Option<Signal> {
 
 /// Returns what the item does to its message, and whether the message becomes a dead letter.
 fn decide(message: &LeasedMessage, item: &AckItem) -> (Action, bool) {
-    let asked = item.delay.map(|delay| delay.duration());
+    let (delay_ms, factor, max_ms) = (message.retry_delay, message.retry_backoff, message.retry_delay_max);
+    let delays = RetryDelays { delay_ms, factor, max_ms, is_ordered: false };
+    let wait = |failures_before| delays.wait(item.delay, failures_before, rand::random()).unwrap_or_default();
     match signal_of(item) {
         None => (Action::Finish, false),
         Some(Signal::Dlq) => (Action::Finish, true),
         Some(Signal::Failed) if message.failures >= message.retry_limit => (Action::Finish, message.dead_letters),
-        Some(Signal::Retry) => (Action::Postpone { wait: asked.unwrap_or_default(), is_charged: false }, false),
-        Some(Signal::Failed) => {
-            let LeasedMessage { retry_delay, retry_backoff, retry_delay_max, failures, .. } = *message;
-            let of_queue = || backoff::delay(retry_delay, retry_backoff, retry_delay_max, failures, rand::random());
-            (Action::Postpone { wait: asked.or_else(of_queue).unwrap_or(Duration::ZERO), is_charged: true }, false)
-        }
+        Some(Signal::Failed) => (Action::Postpone { wait: wait(Some(message.failures)), is_charged: true }, false),
+        Some(Signal::Retry) if item.has_started == Some(false) => (Action::HandBack { wait: wait(None) }, false),
+        Some(Signal::Retry) => (Action::Postpone { wait: wait(None), is_charged: false }, false),
     }
 }

@@ -149,17 +149,27 @@ impl Batch for Taker {
 
     async fn run(&self, (): &mut (), jobs: Vec<TakeJob>) -> Vec<TakeJob> {
         let mut by_source: IndexMap<_, Vec<TakeJob>> = IndexMap::new();
+        // A statement applies one limit on deliveries. Pops with another wait for the next batch, because a concurrent
+        // round would hide the partitions from them.
+        let mut later = Vec::new();
         for job in jobs.into_iter().filter(|job| !job.reply.is_closed()) {
-            by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.receiving)).or_default().push(job);
+            let round = by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.receiving)).or_default();
+            let limit = job.take.demand.fallback_deliveries_max;
+            if round.first().is_none_or(|first| first.take.demand.fallback_deliveries_max == limit) {
+                round.push(job);
+            } else {
+                later.push(job);
+            }
         }
         let mut rounds: Vec<_> = by_source.into_values().filter_map(|jobs| self.prepare(jobs)).collect();
         if rounds.iter().filter_map(Round::only_cursor).count() < 2 {
-            return self.run_each(rounds).await;
+            later.extend(self.run_each(rounds).await);
+            return later;
         }
         let narrow = rounds.extract_if(.., |round| round.only_cursor().is_some()).collect();
-        let (mut unserved, more) = Box::pin(join(self.run_together(narrow), self.run_each(rounds))).await;
-        unserved.extend(more);
-        unserved
+        let (unserved, more) = Box::pin(join(self.run_together(narrow), self.run_each(rounds))).await;
+        later.extend(unserved.into_iter().chain(more));
+        later
     }
 }
 

@@ -63,7 +63,8 @@ impl<'a> AckRequest<'a> {
             transaction: (!id.is_empty()).then(|| TransactionHash::of(&id)),
             status,
             reason: fields.error.filter(|text| !text.is_empty()).map(|text| text.into_owned().into_boxed_str()),
-            delay: fields.delay,
+            delay: AckDelay::of(fields.delay_ms, fields.fallback_delay_ms),
+            has_started: fields.has_started,
             keeps_lease: fields.keeps_lease,
         });
         self.ids.push(id);
@@ -95,7 +96,9 @@ struct Fields<'a> {
     lease_id: Option<Cow<'a, str>>,
     status: Option<Cow<'a, str>>,
     error: Option<Cow<'a, str>>,
-    delay: Option<AckDelay>,
+    delay_ms: Option<u32>,
+    fallback_delay_ms: Option<u32>,
+    has_started: Option<bool>,
     keeps_lease: bool,
 }
 
@@ -108,8 +111,10 @@ impl<'a> Fields<'a> {
             "leaseId" => self.lease_id = value(map, Any(Text), "leaseId", at)?,
             "status" => self.status = value(map, Any(Status), "status", at)?,
             "error" => self.error = value(map, Reason, "error", at)?,
-            "delayMs" => self.delay = value(map, Delay, "delayMs", at)?,
-            "keepLease" => self.keeps_lease = value(map, Flag, "keepLease", at)?,
+            "delayMs" => self.delay_ms = value(map, Delay, "delayMs", at)?,
+            "fallbackDelayMs" => self.fallback_delay_ms = value(map, Delay, "fallbackDelayMs", at)?,
+            "started" => self.has_started = value(map, Flag, "started", at)?,
+            "keepLease" => self.keeps_lease = value(map, Flag, "keepLease", at)? == Some(true),
             "transaction_id" => self.snake_case_id = json::lossy_string(map.next_value()?),
             _ => {
                 map.next_value::<IgnoredAny>()?;
@@ -185,7 +190,7 @@ impl<'a> Visitor<'a> for Batch {
         while let Some(key) = map.next_key_seed(Any(Text))?.flatten() {
             match &*key {
                 "consumerGroup" => request.set_group(value(&mut map, Any(Text), "consumerGroup", &"")?),
-                "keepLease" => keeps_lease = value(&mut map, Flag, "keepLease", &"")?,
+                "keepLease" => keeps_lease = value(&mut map, Flag, "keepLease", &"")? == Some(true),
                 "acknowledgments" => {
                     request.ids.clear();
                     request.items.clear();
@@ -296,30 +301,31 @@ impl<'a> DeserializeSeed<'a> for Reason {
     }
 }
 
-/// Reads the `delayMs` of an ack, or `None` for `null`. The caller must prefix an error with the name of the field.
-pub fn delay(raw: &RawValue) -> Result<Option<AckDelay>, String> {
+/// Reads a delay in milliseconds, or `None` for `null`. The caller must prefix an error with the name of the field.
+pub fn delay(raw: &RawValue) -> Result<Option<u32>, String> {
     if raw.get() == "null" {
         return Ok(None);
     }
-    let delay = raw.get().parse().ok().and_then(AckDelay::of_ms);
+    let delay = raw.get().parse().ok().and_then(AckDelay::checked_ms);
     delay.map(Some).ok_or_else(|| format!("must be a whole number of milliseconds from 0 to {}", AckDelay::MS_MAX))
 }
 
 struct Delay;
 
 impl<'a> DeserializeSeed<'a> for Delay {
-    type Value = Option<AckDelay>;
+    type Value = Option<u32>;
 
     fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<Self::Value, D::Error> {
         delay(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
     }
 }
 
-/// Reads a boolean. The caller must prefix an error with the name of the field.
-pub fn flag(raw: &RawValue) -> Result<bool, &'static str> {
+/// Reads a boolean, or `None` for `null`. The caller must prefix an error with the name of the field.
+pub fn flag(raw: &RawValue) -> Result<Option<bool>, &'static str> {
     match raw.get() {
-        "true" => Ok(true),
-        "false" | "null" => Ok(false),
+        "true" => Ok(Some(true)),
+        "false" => Ok(Some(false)),
+        "null" => Ok(None),
         _ => Err("must be true or false"),
     }
 }
@@ -327,9 +333,9 @@ pub fn flag(raw: &RawValue) -> Result<bool, &'static str> {
 struct Flag;
 
 impl<'a> DeserializeSeed<'a> for Flag {
-    type Value = bool;
+    type Value = Option<bool>;
 
-    fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<bool, D::Error> {
+    fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<Self::Value, D::Error> {
         flag(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::frame::Visitor;
 use super::text::{bytes, count, counted, duration, link};
-use crate::broker::catalog::options::conflicts::{deletion_ages, early_expiry};
+use crate::broker::catalog::options::conflicts::{deletion_ages, early_expiry, idle_backoff};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::QueueOptions;
 use crate::input::duration::{self as durations, Unit};
@@ -219,9 +219,7 @@ pub fn warnings(options: &QueueOptions) -> Vec<String> {
     if options.max_stored_bytes > 0 && deletion_ages(options) == [None; 3] {
         warnings.push("Without retention, a queue at maxStoredBytes stays full even after it is consumed.".to_owned());
     }
-    if options.retry_delay <= 0 && options.retry_backoff.0 > 1.0 {
-        warnings.push("retryBackoff has no effect until you set retryDelay.".to_owned());
-    }
+    warnings.extend(idle_backoff(options).map(|warning| format!("{warning}.")));
     warnings
 }
 

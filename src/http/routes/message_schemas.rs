@@ -82,6 +82,22 @@ const MESSAGE: Schema = component(
         required("leaseId", TEXT, "Identifies the lease in an ack; empty with `autoAck`"),
         required("consumerGroup", TEXT, "The consumer group"),
         required("deliveryAttempt", INTEGER, "Number of this delivery attempt, starting at 1"),
+        optional("offset", INTEGER, "With `details`: the position of the message in its partition"),
+        optional(
+            "attempt",
+            INTEGER,
+            "With `details`: like `deliveryAttempt`, without the deliveries in which it did not start",
+        ),
+        optional(
+            "failures",
+            INTEGER,
+            "With `details`: the `failed` acks that count against this message's `retryLimit`",
+        ),
+        optional(
+            "skipped",
+            INTEGER,
+            "With `details` and conflation: the number of older messages that this one replaces",
+        ),
     ],
 );
 
@@ -109,6 +125,7 @@ const MESSAGE_BATCH: Schema = component(
         required("partitionsClaimed", INTEGER, "Number of partitions that the lease covers"),
         optional("conflation", TRUE, "Present if the group receives only the newest message of each partition"),
         optional("conflationConflict", TRUE, "Present if `conflation` in the request differs from the group's setting"),
+        optional("ordered", BOOLEAN, "With `details`: whether the messages of a partition must be processed in order"),
         optional("autopilot", AUTOPILOT, ""),
     ],
 );
@@ -157,6 +174,16 @@ const ACK: Schema = component(
             "With `failed` or `retry`: milliseconds until the message is redelivered. Replaces the queue's retry delay",
         ),
         optional(
+            "fallbackDelayMs",
+            between(0, 2_592_000_000),
+            "With `failed`: the retry delay to use if the queue has no `retryDelay`. The broker adds jitter and limits it",
+        ),
+        optional(
+            "started",
+            BOOLEAN,
+            "With a nack: whether the message has run. Either value also says that the later ones of an ordered partition have not",
+        ),
+        optional(
             "keepLease",
             BOOLEAN,
             "On an unordered queue, a `failed`, `retry` or `dlq` ack leaves the partition's other messages leased",
@@ -187,6 +214,7 @@ const ACK_RESULT: Schema = component(
         required("transactionId", TEXT, "Transaction id from the request"),
         required("success", BOOLEAN, "Whether the acknowledgment was applied"),
         required("error", nullable(&TEXT), "Why the acknowledgment was not applied; null on success"),
+        optional("code", TEXT, "Present with `error`: `retryable`, `already_completed`, `lease_lost` or `rejected`"),
         required("leaseReleased", BOOLEAN, "Whether this request released the lease"),
         required("dlq", BOOLEAN, "Whether this request moved the message to the dead-letter queue"),
         required("noop", BOOLEAN, "Whether the message had already been completed"),

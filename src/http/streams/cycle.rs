@@ -89,6 +89,7 @@ fn bundle_ack(request: &Request<'_>, ack: &Ack<'_>) -> BundleAck {
         reason: None,
         delay: None,
         keeps_lease: false,
+        has_started: None,
     };
     BundleAck { group: Arc::from(&*request.group), item }
 }

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::ack::status::AckDelay;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::messages::headers::Headers;
 use crate::broker::problems::unknown_statuses::Tally;
@@ -165,14 +166,19 @@ impl<'a> Request<'a> {
         let group = text((fields.consumer_group, "consumerGroup"))?;
         let group = if group.is_empty() { Arc::from(QUEUE_MODE_GROUP) } else { self.group(&group) };
         let id = text(fields.id())?;
+        let ms =
+            |field: Field<'a>, key: &str| field.0.map_or(Ok(None), delay).map_err(|why| format!("{at}.{key} {why}"));
+        let boolean =
+            |field: Field<'a>, key: &str| field.0.map_or(Ok(None), flag).map_err(|why| format!("{at}.{key} {why}"));
         let item = AckItem {
             target: AckTarget::parse(&text((fields.partition_id, "partitionId"))?),
             lease: PresentedLease::parse(&text((fields.lease_id, "leaseId"))?),
             transaction: (!id.is_empty()).then(|| TransactionHash::of(&id)),
             status: fields.status(at, &mut self.unknown)?,
             reason: fields.reason(at)?,
-            delay: fields.delay_ms.0.map_or(Ok(None), delay).map_err(|why| format!("{at}.delayMs {why}"))?,
-            keeps_lease: fields.keep_lease.0.map_or(Ok(false), flag).map_err(|why| format!("{at}.keepLease {why}"))?,
+            delay: AckDelay::of(ms(fields.delay_ms, "delayMs")?, ms(fields.fallback_delay_ms, "fallbackDelayMs")?),
+            keeps_lease: boolean(fields.keep_lease, "keepLease")? == Some(true),
+            has_started: boolean(fields.started, "started")?,
         };
         self.slots.push(Slot::Ack(self.acks.len()));
         self.acks.push(BundleAck { group, item });
@@ -208,7 +214,7 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
         json::refuse_safeguards(fields.dry_run.0, fields.before.0)?;
         request.operation(nth, &fields, &limits.timers)?;
     }
-    if fields.keep_lease.0.map_or(Ok(false), flag).map_err(|why| format!("keepLease {why}"))? {
+    if fields.keep_lease.0.map_or(Ok(None), flag).map_err(|why| format!("keepLease {why}"))? == Some(true) {
         request.acks.iter_mut().for_each(|ack| ack.item.keeps_lease = true);
     }
     let describe = |name: &str, refused: Refused| {
@@ -267,6 +273,7 @@ fields! {
     queue: "queue", partition: "partition", payload: "payload", data: "data", trace_id: "traceId", headers: "headers",
     partition_id: "partitionId", consumer_group: "consumerGroup", lease_id: "leaseId", keep_lease: "keepLease",
     status: "status", error: "error", delay_ms: "delayMs", deliver_at: "deliverAt",
+    fallback_delay_ms: "fallbackDelayMs", started: "started",
 }
 
 impl<'a> Fields<'a> {

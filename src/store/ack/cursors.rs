@@ -175,6 +175,8 @@ pub struct CursorWrite {
     /// Whether the write releases the lease.
     pub release: bool,
     pub not_before: NotBefore,
+    /// Whether this delivery is left out of the attempts of the message after `committed`.
+    pub is_next_unstarted: bool,
 }
 
 /// Names a cursor to read. Its hashes are read only if the cursor admits `lease`.
@@ -289,7 +291,8 @@ impl Store {
     /// Use [`OnLocked::Wait`] only for a single cursor. Without it, the cursors of a moving tenant are skipped too.
     pub async fn settle(&self, rows: &[Arc<Settlement>], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
         let letters: Vec<&FiledLetter> = rows.iter().filter_map(|row| row.letter.as_ref()).collect();
-        let has_failures = !letters.is_empty() || rows.iter().any(|row| row.error.is_some());
+        let has_failures =
+            !letters.is_empty() || rows.iter().any(|row| row.error.is_some() || row.write.is_next_unstarted);
         let mut query = sqlx::query(settle_sql(on_locked == OnLocked::Wait, has_failures))
             .bind(rows.iter().map(|row| row.guard.partition.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.group.0).collect::<Vec<_>>())
@@ -305,7 +308,8 @@ impl Store {
         if has_failures {
             let ids: Vec<_> = rows.iter().map(|row| row.letter.as_ref().map(|filed| filed.letter.id)).collect();
             let errors: Vec<_> = rows.iter().map(|row| row.error.as_ref().map(LastError::pack)).collect();
-            query = bind_letters(query.bind(ids), &letters).bind(errors);
+            let unstarted: Vec<_> = rows.iter().map(|row| row.write.is_next_unstarted).collect();
+            query = bind_letters(query.bind(ids), &letters).bind(errors).bind(unstarted);
         }
         let settled = query.fetch_all(&self.pool).timed("ack").await?;
         let settled = by_ordinal(settled, rows.len(), |_| Ok(())).during("ack")?;

@@ -46,6 +46,9 @@ pub struct Claim {
     pub conflating: bool,
     /// The queue option `maxDeliveries`. Zero or less disables it.
     pub deliveries_max: i32,
+    /// The pop's own limit on a queue without one, or 0. It does not select the costlier statement, because claims
+    /// continue there anyway once a lease has expired.
+    pub fallback_deliveries_max: i32,
     /// Whether the pop has no messages yet, and can therefore deliver a suspect alone ([`Claimed::is_suspect`]).
     pub takes_suspect: bool,
     /// Whether the pop reads from all queues with a label. A crash of its consumer then affects all of them.
@@ -174,7 +177,7 @@ async fn run<'e>(
     }
     if is_counted {
         query = query
-            .bind(each().map(|(r, ..)| r.deliveries_max).collect::<Vec<i32>>())
+            .bind(each().map(|(r, ..)| r.deliveries_max.max(r.fallback_deliveries_max)).collect::<Vec<i32>>())
             .bind(each().map(|(r, ..)| r.takes_suspect).collect::<Vec<bool>>())
             .bind(each().map(|(r, ..)| r.by_label).collect::<Vec<bool>>());
     }

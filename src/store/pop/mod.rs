@@ -7,3 +7,4 @@ mod guarded;
 pub mod leases;
 pub mod prefetch;
 mod redeliveries;
+pub mod setbacks;

@@ -36,6 +36,8 @@ pub enum Action {
     Finish,
     /// The message is delivered again after `wait`. A charge counts against `retryLimit`.
     Postpone { wait: Duration, is_charged: bool },
+    /// The consumer has not started the message. It is delivered again after `wait`, and this delivery is not counted.
+    HandBack { wait: Duration },
     /// The ack does not name the message, but ends its lease, and the delivery is not counted. This is skipped if the
     /// delivery is locked or has changed.
     Release,
@@ -135,7 +137,7 @@ impl<'a> LockedDeliveries<'a> {
         }
         let wait_seconds = |action: &Action| match action {
             Action::Finish => None,
-            Action::Postpone { wait, .. } => Some(wait.as_secs_f64()),
+            Action::Postpone { wait, .. } | Action::HandBack { wait } => Some(wait.as_secs_f64()),
             // These come before the failed message, or the consumer would skip them again when it fails again.
             Action::Release => Some(-0.001),
         };
@@ -146,7 +148,9 @@ impl<'a> LockedDeliveries<'a> {
             .bind(
                 actions().map(|action| matches!(action, Action::Postpone { is_charged: true, .. })).collect::<Vec<_>>(),
             );
-        query.bind(&self.errors).execute(tx).timed(DURING).await.map(|_| true)
+        let uncounted = actions().map(|action| matches!(action, Action::HandBack { .. } | Action::Release));
+        let uncounted: Vec<bool> = uncounted.collect();
+        query.bind(&self.errors).bind(uncounted).execute(tx).timed(DURING).await.map(|_| true)
     }
 }
 

@@ -18,12 +18,12 @@ use crate::store::pop::claims::Claimed;
 use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{PositionalRow, positional_row, sql_file};
 
-const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
-/// First creates the group's cursors in the partitions `$11`. The function sees them because it is volatile, and because
+const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+/// First creates the group's cursors in the partitions `$12`. The function sees them because it is volatile, and because
 /// its first argument depends on the insert.
 const SEED_AND_TAKE: &str = concat!(
-    seed_cursors!("$2::int, unnest($11::bigint[])", "true"),
-    "SELECT * FROM queen.take_messages((SELECT $1::int FROM seeded HAVING count(*) >= 0), $2, $3, $4, $5, $6, $7, $8, $9, $10)"
+    seed_cursors!("$2::int, unnest($12::bigint[])", "true"),
+    "SELECT * FROM queen.take_messages((SELECT $1::int FROM seeded HAVING count(*) >= 0), $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
 );
 const RECEIVE: &str = concat!(
     "SELECT * FROM queen.receive_messages($1, $2, $3, \
@@ -52,6 +52,12 @@ pub struct Demand {
     pub shares: i64,
     /// Whether the pop has no messages yet, and so can take one that must be delivered alone.
     pub is_empty: bool,
+    /// Applies if the queue has no `maxDeliveries`. It is the same for all demands on a cursor.
+    pub fallback_deliveries_max: i32,
+}
+
+fn fallback_of(demands: &[Demand]) -> i32 {
+    demands.first().map_or(0, |demand| demand.fallback_deliveries_max)
 }
 
 /// The rules that the receives of one statement share.
@@ -176,7 +182,8 @@ impl Store {
             .bind(column(|demand| demand.messages))
             .bind(column(|demand| demand.partitions))
             .bind(column(|demand| demand.shares))
-            .bind(demands.iter().map(|demand| demand.is_empty).collect::<Vec<_>>());
+            .bind(demands.iter().map(|demand| demand.is_empty).collect::<Vec<_>>())
+            .bind(fallback_of(demands));
         if !untried.is_empty() {
             query = query.bind(untried);
         }
@@ -209,6 +216,7 @@ impl Store {
             .bind(column(|demand| demand.partitions))
             .bind(column(|demand| demand.shares))
             .bind(demands().map(|demand| demand.is_empty).collect::<Vec<_>>())
+            .bind(takes.iter().map(|take| fallback_of(take.demands)).collect::<Vec<_>>())
             .bind_prefetch(prefetch)
             .try_map(|row: PgRow| Ok((row.try_get(0)?, ResultRow::decode_at(&row, 1)?)))
             .fetch_all(&self.claims)

@@ -7,6 +7,7 @@ mod decision;
 mod faults;
 mod fusion;
 pub mod history;
+mod later_failures;
 mod leases;
 mod max_deliveries;
 mod patterns;

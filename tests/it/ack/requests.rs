@@ -22,7 +22,10 @@ async fn both_routes_answer_an_array_with_the_documented_keys() {
     for reply in [&single, &batch] {
         assert_eq!(reply.headers["content-type"], "application/json");
         for element in reply.decode::<Vec<Box<RawValue>>>() {
-            let keys = ["index", "transactionId", "success", "error", "leaseReleased", "dlq", "noop"];
+            let mut keys = vec!["index", "transactionId", "success", "error", "leaseReleased", "dlq", "noop"];
+            if element.get().contains("\"success\":false") {
+                keys.insert(4, "code");
+            }
             assert_eq!(keys_of(element.get()), keys, "{}", reply.text);
         }
     }

@@ -48,6 +48,7 @@ pub struct AckResult {
     pub transaction_id: String,
     pub success: bool,
     pub error: Option<String>,
+    pub code: Option<String>,
     pub lease_released: bool,
     pub dlq: bool,
     pub noop: bool,

@@ -20,6 +20,11 @@ pub struct Message {
     pub lease_id: String,
     pub consumer_group: String,
     pub delivery_attempt: i64,
+    /// These are present with `details=true`.
+    pub offset: Option<i64>,
+    pub attempt: Option<i64>,
+    pub failures: Option<i64>,
+    pub skipped: Option<i64>,
 }
 
 impl Message {
@@ -67,6 +72,7 @@ pub struct Popped {
     /// Present only if the broker chose a size for the pop.
     #[serde(default)]
     pub autopilot: Option<Autopilot>,
+    pub ordered: Option<bool>,
 }
 
 /// The sizes that the broker chose.

@@ -53,6 +53,7 @@ async fn a_role_pushes_or_acknowledges_as_it_was_granted() {
     for sql in [
         "SELECT queen.ack('x')",
         "SELECT queen.ack('x', 'a')",
+        "SELECT queen.ack_offset('x', 'p', 0)",
         "SELECT * FROM queen.staged_messages",
         "SELECT queen.push_with_options('q', NULL, '{1}', NULL, '{}')",
         "SELECT queen.move_cursor(1, 1, 1, 0, true, false, NULL)",
@@ -163,4 +164,13 @@ async fn the_functions_are_those_of_version_1() {
             .to_owned(),
     ];
     assert_eq!(functions, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_grant_for_acks_covers_those_by_offset() {
+    let db = Database::migrated().await;
+    let mut role = Role::new(&db).await;
+    run(&db, &format!("CALL queen.grant_ack('{}')", role.name)).await;
+    assert_eq!(role.refused("SELECT queen.ack_offset('x', 'p', 0)").await.as_deref(), Some("QL001"));
+    role.goes(&db).await;
 }

@@ -1,5 +1,5 @@
 //! Computes how long a partition waits after a failed message, from the queue options `retryDelay`, `retryBackoff` and
-//! `retryDelayMax`.
+//! `retryDelayMax`, and from the nack's own delay.
 //!
 //! The SQL function `queen.retry_wait` applies the same rule to acks from SQL.
 
@@ -7,27 +7,49 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::broker::ack::status::AckDelay;
 use crate::store::ack::cursors::CursorRow;
 
 /// The largest fraction by which jitter shortens an exponential retry delay. Jitter never lengthens the delay, so
 /// `retryDelayMax` is never exceeded.
 const JITTER_MAX: f64 = 0.2;
+/// The longest fallback delay on an ordered queue, where the rest of the partition waits too.
+const ORDERED_FALLBACK_MS_MAX: u32 = 60_000;
 
-/// Returns the retry delay for a message that has just failed, and had failed `failures_before` times already. Returns
-/// `None` if the queue has no retry delay.
-pub(super) fn wait(row: &CursorRow, failures_before: i32) -> Option<Duration> {
-    delay(row.retry_delay_ms, row.retry_backoff.0, row.retry_delay_max_ms, failures_before, draw(row))
+/// The options of a queue that decide how long a retry waits.
+#[derive(Clone, Copy, Debug)]
+pub struct RetryDelays {
+    pub delay_ms: i32,
+    pub factor: f64,
+    /// 0 means no limit.
+    pub max_ms: i32,
+    pub is_ordered: bool,
 }
 
-/// Like [`wait`], for the given options. `jitter` is a number from 0 to 1.
-pub fn delay(delay_ms: i32, factor: f64, max_ms: i32, failures_before: i32, jitter: f64) -> Option<Duration> {
-    if delay_ms <= 0 {
-        return None;
+impl RetryDelays {
+    /// Returns the wait after a nack, or `None` if neither the nack nor the queue asks for one. `failures_before` is
+    /// `None` for a `retry` ack, and `jitter` is a number from 0 to 1.
+    pub fn wait(self, asked: Option<AckDelay>, failures_before: Option<i32>, jitter: f64) -> Option<Duration> {
+        let (full_ms, has_jitter) = match (asked, failures_before) {
+            (Some(AckDelay::Exact(ms)), _) => return Some(Duration::from_millis(ms.into())),
+            (_, Some(failures)) if self.delay_ms > 0 => {
+                (f64::from(self.delay_ms) * self.factor.powi(failures), self.factor > 1.0)
+            }
+            (Some(AckDelay::Fallback(ms)), Some(_)) => {
+                (f64::from(if self.is_ordered { ms.min(ORDERED_FALLBACK_MS_MAX) } else { ms }), true)
+            }
+            _ => return None,
+        };
+        let cap_ms = if self.max_ms > 0 { self.max_ms } else { i32::MAX };
+        let share = if has_jitter { 1.0 - JITTER_MAX * jitter } else { 1.0 };
+        Some(Duration::from_micros((full_ms.min(f64::from(cap_ms)) * share * 1000.0) as u64))
     }
-    let cap_ms = if max_ms > 0 { max_ms } else { i32::MAX };
-    let full_ms = (f64::from(delay_ms) * factor.powi(failures_before)).min(f64::from(cap_ms));
-    let share = if factor > 1.0 { 1.0 - JITTER_MAX * jitter } else { 1.0 };
-    Some(Duration::from_micros((full_ms * share * 1000.0) as u64))
+}
+
+/// Applies [`RetryDelays::wait`] to a cursor of an ordered queue.
+pub(super) fn wait(row: &CursorRow, asked: Option<AckDelay>, failures_before: Option<i32>) -> Option<Duration> {
+    let (delay_ms, factor, max_ms) = (row.retry_delay_ms, row.retry_backoff.0, row.retry_delay_max_ms);
+    RetryDelays { delay_ms, factor, max_ms, is_ordered: true }.wait(asked, failures_before, draw(row))
 }
 
 /// Returns a pseudo-random number from 0 to 1 for the jitter. It is derived from the cursor row alone, so that the

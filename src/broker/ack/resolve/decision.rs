@@ -34,7 +34,7 @@ pub enum Location {
 pub struct ResolvedItem {
     pub status: AckStatus,
     pub location: Location,
-    /// The redelivery delay that the client requested with `delayMs`.
+    /// The redelivery delay that the client requested.
     pub delay: Option<AckDelay>,
 }
 
@@ -83,7 +83,7 @@ pub enum Effect {
         at: Offset,
         /// Whether the nack counts against `retryLimit`. Only then does the queue's retry delay apply.
         charged: bool,
-        /// The delay that the nack requested, which overrides the queue's retry delay.
+        /// The delay that the nack requested.
         delay: Option<AckDelay>,
     },
     /// The message will not be retried, and the cursor moves past it.

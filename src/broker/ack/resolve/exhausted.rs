@@ -6,7 +6,7 @@
 //! attempt takes effect.
 
 use super::decision::Effect;
-use super::outcome::{Change, change_of};
+use super::outcome::{Change, change_of, write_of};
 use super::{Settler, Written, settlement_of};
 use crate::broker::ack::item::PresentedLease;
 use crate::broker::messages::headers::only_group;
@@ -47,7 +47,8 @@ impl Settler {
         }
         let filed = letter.is_some();
         let effect = Effect::GiveUp { at, prefix: row.committed, filed };
-        let written = self.write(&settlement_of(row.guard(partition), &row, &effect, letter, None)).await?;
+        let written =
+            self.write(&settlement_of(row.guard(partition), write_of(&effect, &row, &[]), letter, None)).await?;
         if written != Written::Raced {
             announce(change_of(&row, &effect));
         }

@@ -27,13 +27,13 @@ use super::statements::Statements;
 use crate::broker::concurrency::keyed_semaphore::{KeyedPermit, KeyedSemaphore};
 use crate::broker::concurrency::memory::Held;
 use crate::ids::{GroupId, Offset, PartitionId};
-use crate::store::ack::cursors::{CursorRow, Guard, Settlement, SpanRead, SpanRequest};
+use crate::store::ack::cursors::{CursorRow, CursorWrite, Guard, Settlement, SpanRead, SpanRequest};
 use crate::store::ack::last_errors::LastError;
 use crate::store::ack::letters::FiledLetter;
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::{StoreError, StoreResult};
 use decision::{AckStatus, AckVerdict, Effect, Location, ResolvedItem, verdict};
-use outcome::{Change, letter_of, resolved, write_of};
+use outcome::{Change, letter_of, resolved};
 use round::{Ack, Decided, Refused, WaitingAcks};
 use search::Search;
 
@@ -195,15 +195,13 @@ impl Settler {
     }
 }
 
-/// Returns the write for `effect`, which was decided on `row`. `guard` has the values that are stored.
+/// `guard` has the values that are stored, and `write` the new ones.
 fn settlement_of(
     guard: Guard,
-    row: &CursorRow,
-    effect: &Effect,
+    write: CursorWrite,
     letter: Option<NewDeadLetter>,
     error: Option<LastError>,
 ) -> Arc<Settlement> {
-    let write = write_of(effect, row);
     let filed = |letter| FiledLetter { partition: guard.partition, retry_count: write.letter_retry_count, letter };
     Arc::new(Settlement { guard, write, letter: letter.map(filed), error })
 }

@@ -64,14 +64,25 @@ pub fn policy_of(row: &CursorRow) -> RetryPolicy {
 /// How long the partition waits before a redelivery. `None` if neither the ack nor the queue asks for a wait.
 fn wait_of(effect: &Effect, row: &CursorRow) -> Option<Duration> {
     match *effect {
-        Effect::Redeliver { delay: Some(delay), .. } => Some(delay.duration()),
-        Effect::Redeliver { to, charged: true, .. } => backoff::wait(row, position_of(row).retry_count_at(to)),
+        Effect::Redeliver { to, charged, delay, .. } => {
+            backoff::wait(row, delay, charged.then(|| position_of(row).retry_count_at(to)))
+        }
         _ => None,
     }
 }
 
-/// Returns the values to write to the cursor row for this effect.
-pub fn write_of(effect: &Effect, row: &CursorRow) -> CursorWrite {
+/// Whether the consumer reports that it has not started the message that follows the new cursor.
+fn is_next_unstarted(effect: &Effect, items: &[AckItem]) -> bool {
+    let mut nacks = items.iter().filter(|item| item.status != AckStatus::Completed);
+    match effect {
+        Effect::Redeliver { charged: false, .. } => nacks.all(|item| item.has_started == Some(false)),
+        Effect::GiveUp { .. } => nacks.filter(|item| item.has_started == Some(true)).count() == 1,
+        _ => false,
+    }
+}
+
+/// Returns the values to write to the cursor row for the effect of `items`.
+pub fn write_of(effect: &Effect, row: &CursorRow, items: &[AckItem]) -> CursorWrite {
     let not_before = match effect {
         Effect::Nothing | Effect::Advance { .. } => NotBefore::Keep,
         Effect::Redeliver { .. } => match wait_of(effect, row) {
@@ -87,6 +98,7 @@ pub fn write_of(effect: &Effect, row: &CursorRow) -> CursorWrite {
         letter_retry_count: effect.letter_retry_count(position_of(row)),
         release: effect.releases(),
         not_before,
+        is_next_unstarted: is_next_unstarted(effect, items),
     }
 }
 

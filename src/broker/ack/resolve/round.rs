@@ -11,7 +11,7 @@ use dashmap::DashMap;
 use tokio::sync::oneshot;
 
 use super::decision::{Effect, dead_letter_reason, decide};
-use super::outcome::{Change, change_of, last_error_of, policy_of, position_of, resolved};
+use super::outcome::{Change, change_of, last_error_of, policy_of, position_of, resolved, write_of};
 use super::resolver::{Resolver, Window};
 use super::search::scan;
 use super::{Settler, Written, error_of, settlement_of};
@@ -261,7 +261,7 @@ impl Settler {
                 error = Some(self.sealer.stored(decided.row.queue, plain).await);
             }
         }
-        self.write(&settlement_of(guard, &decided.row, &decided.effect, letter, error)).await
+        self.write(&settlement_of(guard, write_of(&decided.effect, &decided.row, &ack.items), letter, error)).await
     }
 }
 

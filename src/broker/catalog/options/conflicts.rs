@@ -1,4 +1,4 @@
-//! Finds queue options that are valid one by one, but together delete messages that are still being held back.
+//! Finds queue options that are valid one by one, but defeat each other.
 
 use crate::store::catalog::queues::QueueOptions;
 
@@ -47,4 +47,10 @@ pub fn early_expiry(options: &QueueOptions) -> Option<String> {
             )
         })
     })
+}
+
+/// Returns a warning if `retryBackoff` has no delay to multiply.
+pub fn idle_backoff(options: &QueueOptions) -> Option<String> {
+    let is_idle = options.retry_delay <= 0 && options.retry_backoff.0 > 1.0;
+    is_idle.then(|| "retryBackoff has no effect until you set retryDelay".to_owned())
 }

@@ -117,6 +117,7 @@ pub async fn consume(state: AppState, visitor: Visitor, credential: Credential, 
                 reason: form.name("error")?.filter(|_| status != AckStatus::Completed).map(Into::into),
                 delay: None,
                 keeps_lease: false,
+                has_started: None,
             };
             let result =
                 broker.acks().ack(tenant, credential.sub(), TEST_GROUP, vec![item], body.held.clone()).await.pop();
@@ -151,6 +152,8 @@ async fn receive(
         lease_seconds: Some(LEASE_SECONDS),
         subscription: Subscription { mode: Some("all".to_owned()), from },
         conflation: None,
+        wants_details: false,
+        fallback_deliveries_max: 0,
     }));
     let Some(answer) = Box::pin(broker.pop(&mut call)).await?.and_then(|popped| popped.delivery) else {
         return Ok(None);

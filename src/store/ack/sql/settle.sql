@@ -8,7 +8,7 @@
 --                     $11 retry_delay_seconds float8[] (NULL keeps the current delay, and 0 clears it)
 --   If `has_letters`: $12 dead_letter_ids uuid[] (one per cursor, may be NULL), and the inserted columns in
 --                     $13, $14, $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28,
---                     $29 last_errors bytea[] (one per cursor, may be NULL)
+--                     $29 last_errors bytea[] (one per cursor, may be NULL), $30 is_next_unstarted boolean[]
 WITH settled AS (
   UPDATE queen.log_consumers c
   SET committed = u.new_committed, total_consumed = c.total_consumed + (u.new_committed - c.committed),
@@ -18,8 +18,16 @@ WITH settled AS (
       WHEN ($29::bytea[])[u.ord] IS NOT NULL THEN queen.unless_removed(u.partition_id, ($29::bytea[])[u.ord])
   \endif
       WHEN u.new_committed = c.committed THEN c.last_error END,
+  \if :has_letters
+    -- A message that was not started keeps only the attempts that were its own.
+    attempts = CASE WHEN c.attempt_end > u.new_committed THEN CASE WHEN NOT ($30::boolean[])[u.ord] THEN c.attempts
+      WHEN c.attempt_start > u.new_committed THEN greatest(c.attempts - 1, 0) ELSE 0 END END,
+    attempt_start = CASE WHEN c.attempt_end > u.new_committed
+      THEN greatest(c.attempt_start, CASE WHEN ($30::boolean[])[u.ord] THEN u.new_committed + 1 END) END,
+  \else
     attempts = CASE WHEN c.attempt_end > u.new_committed THEN c.attempts END,
     attempt_start = CASE WHEN c.attempt_end > u.new_committed THEN c.attempt_start END,
+  \endif
     attempt_end = CASE WHEN c.attempt_end > u.new_committed THEN c.attempt_end END,
     released_end = greatest(c.released_end, CASE WHEN u.releases AND c.batch_end > u.new_committed THEN c.batch_end END),
     batch_end = CASE WHEN u.releases THEN NULL ELSE c.batch_end END,

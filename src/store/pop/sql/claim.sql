@@ -20,8 +20,9 @@ WITH candidates AS MATERIALIZED (
     cursor.committed, head.first, locked.address,
 \if :counted
     -- After a partial ack, the next message has been in the leases that expired, and in the last one if a nack ended it.
-    redelivery.*, greatest(redelivery.expiries + 1, CASE WHEN cursor.attempt_start = head.first THEN cursor.next_attempt
-      WHEN cursor.attempt_end >= head.first AND cursor.worker_id IS NULL THEN redelivery.expiries + 2 END) AS attempt,
+    redelivery.*, failures.retries, failures.marks,
+    greatest(redelivery.expiries + 1, CASE WHEN cursor.attempt_start = head.first THEN cursor.next_attempt
+      WHEN failures.is_marked OR cursor.attempt_end >= head.first AND cursor.worker_id IS NULL THEN redelivery.expiries + 2 END) AS attempt,
 \else
     CASE WHEN redelivery.is_suspect THEN NULL WHEN cursor.attempt_start = head.first THEN cursor.next_attempt
       WHEN cursor.attempt_end >= head.first THEN 2 ELSE 1 END AS attempt,
@@ -48,13 +49,17 @@ WITH candidates AS MATERIALIZED (
       WHEN redelivery.is_suspect AND NOT asked.conflating THEN head.first
       -- A batch of the broker's choice shrinks after an expiry, by the same factor as in `broker/ack/pace.rs`.
       WHEN redelivery.expiries > 0 AND NOT asked.conflating AND queen.is_paced_lease(asked.worker_id)
-        THEN least(visible.visible_end,
+        THEN least(visible.visible_end, failures.ends_before - 1,
         head.first + (asked.messages_max - coalesce(sum(locked.available) OVER before, 0) - 1) / 4)
 \else
       WHEN redelivery.is_suspect THEN NULL
 \endif
       WHEN asked.conflating THEN visible.visible_end
-      ELSE least(visible.visible_end, head.first - 1 + asked.messages_max - coalesce(sum(locked.available) OVER before, 0))
+      ELSE least(visible.visible_end,
+\if :counted
+        failures.ends_before - 1,
+\endif
+        head.first - 1 + asked.messages_max - coalesce(sum(locked.available) OVER before, 0))
     END AS last
   FROM (
     SELECT unnest($1::bigint[]) AS partition_id, unnest($2::uuid[]) AS worker_id, unnest($3::int[]) AS group_id,
@@ -88,7 +93,7 @@ WITH candidates AS MATERIALIZED (
 \if :counted
       -- An `autoAck` pop that left its lease behind has delivered nothing.
       CASE WHEN queen.is_auto_ack_lease(worker_id) THEN attempts ELSE attempts + 1 END AS next_attempt,
-      worker_id, batch_end, expired_ends, batch_retry_count,
+      worker_id, batch_end, expired_ends, batch_retry_count, last_error,
 \else
       attempts + 1 AS next_attempt,
       worker_id IS NOT NULL OR expired_ends IS NOT NULL
@@ -148,6 +153,10 @@ WITH candidates AS MATERIALIZED (
       coalesce(cursor.held_until,
         CASE WHEN delays.window_end > statement_timestamp() THEN delays.window_end END) AS held_until) head
 \if :counted
+  -- The function is strict, so it is called only for a cursor with a failure or an expiry. Otherwise its columns are NULL.
+  CROSS JOIN LATERAL queen.later_failures(CASE WHEN cursor.batch_retry_count > 0 OR cursor.expired_ends IS NOT NULL THEN head.first END,
+    coalesce(queen.error_offset(cursor.last_error), -1), coalesce(cursor.expired_ends, '{}'), asked.worker_id,
+    cursor.batch_retry_count) failures
   -- Counts how often the next message's lease has expired. `expired_ends` holds the last offset of each expired lease,
   -- and is extended when a new lease replaces one. `expired.ends` keeps the entries whose lease included the next
   -- message. With conflation only a lease's last message is delivered, so it keeps the entries equal to the latest one.
@@ -162,9 +171,10 @@ WITH candidates AS MATERIALIZED (
       margin.is_near_limit,
       -- A consumer that uses `autoAck` cannot let a lease expire, so it has no suspects.
       NOT queen.is_auto_ack_lease(asked.worker_id) AND (margin.is_near_limit OR CASE
-          WHEN (expired.expiries > 0 OR cursor.attempt_end >= head.first) IS TRUE AND NOT asked.conflating
+          WHEN (expired.expiries > 0 OR cursor.attempt_end >= head.first OR failures.is_marked) IS TRUE AND NOT asked.conflating
             AND queen.is_paced_lease(asked.worker_id)
-          THEN expired.expiries + cursor.batch_retry_count >= 2 OR queen.is_last_retry(asked.group_id, cursor.batch_retry_count)
+          THEN expired.expiries + coalesce(failures.retries, 0) >= 2
+            OR queen.is_last_retry(asked.group_id, coalesce(failures.retries, 0))
           ELSE false END)
         AND (asked.conflating
           OR queen.hidden_offsets(asked.partition_id, asked.group_id, head.first, head.first) = '{}') AS is_suspect,
@@ -212,10 +222,14 @@ claimed AS (
     -- previous delivery, or the one after the cursor if that is later.
     batch_retry_count =
       CASE WHEN candidate.first > greatest(cursor.committed + 1, cursor.attempt_start)
+\if :counted
+        THEN 0 ELSE coalesce(candidate.retries, 0) END,
+\else
         THEN 0 ELSE cursor.batch_retry_count END,
+\endif
     attempts = candidate.attempt, attempt_start = candidate.first, attempt_end = candidate.last
 \if :counted
-    , expired_ends = candidate.ends
+    , expired_ends = candidate.ends || candidate.marks
 \endif
   FROM candidates candidate WHERE cursor.ctid = candidate.address AND candidate.last IS NOT NULL)
 SELECT ord, name, last_offset, committed, first, last, attempt, address IS NOT NULL AS locked,

@@ -103,3 +103,27 @@ BEGIN
     RETURN queen.ack_message(lease_id, transaction_id, status, reason, partition_id, delay_ms, keep_lease IS TRUE);
 END $$;
 REVOKE ALL ON FUNCTION queen.ack(text, text, text, boolean, bigint, text, text) FROM PUBLIC;
+
+-- Acknowledges the message at an offset. Unlike a transaction id, whose hash expires, an offset names a message of any age.
+CREATE OR REPLACE FUNCTION queen.ack_offset(lease_id text, partition_id text, log_offset bigint, status text DEFAULT 'completed',
+    reason text DEFAULT NULL, delay_ms bigint DEFAULT NULL, keep_lease boolean DEFAULT false)
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    IF (partition_id <> '' AND log_offset >= 0) IS NOT TRUE THEN
+        RAISE EXCEPTION 'partition_id and log_offset must be the partitionId and the offset that a pop with details=true returned'
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF current_setting('transaction_isolation') = 'read committed' THEN
+        -- The block below costs a subtransaction.
+        RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
+    END IF;
+    BEGIN
+        RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
+    EXCEPTION WHEN serialization_failure THEN
+        RAISE EXCEPTION 'use READ COMMITTED or a longer lease (leaseSeconds) if this repeats, because in % a renewal of the lease '
+            'during the transaction makes its ack fail: %', upper(current_setting('transaction_isolation')), SQLERRM
+            USING ERRCODE = 'serialization_failure', HINT = 'Regent''s workers renew a lease after a third of its time.';
+    END;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_offset FROM PUBLIC;

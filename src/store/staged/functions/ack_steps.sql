@@ -1,9 +1,9 @@
 -- The steps of queen.ack on ordered queues.
 
 -- Implements the ack of one message: checks the lease, finds the offset, and completes, retries or dead-letters it. Only the queen.ack
--- functions call it, and they supply its privileges and planner settings.
+-- functions call it, and they supply its privileges and planner settings. They name the message by `transaction_id` or by `at_offset`.
 CREATE OR REPLACE FUNCTION queen.ack_message(lease_id text, transaction_id text, status text, reason text, partition_id text, delay_ms bigint,
-    keep_lease boolean DEFAULT false)
+    keep_lease boolean DEFAULT false, at_offset bigint DEFAULT NULL)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     partitions bigint[] := queen.lease_partitions(lease_id);
@@ -18,7 +18,7 @@ DECLARE
     skips_messages boolean;
     has_gap boolean := false;
 BEGIN
-    IF transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024 THEN
+    IF at_offset IS NULL AND (transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024) THEN
         RAISE EXCEPTION 'transaction_id must be 1 to 1024 bytes long; to acknowledge the whole batch, call queen.ack(lease_id)'
             USING ERRCODE = 'invalid_parameter_value';
     ELSIF status IS NULL OR status NOT IN ('completed', 'failed', 'retry', 'dlq') THEN
@@ -29,7 +29,7 @@ BEGIN
     ELSIF partition_key IS NULL THEN
         IF queen.is_unordered_lease(lease_id) THEN
             RETURN queen.ack_delivery(owner, lease_id::uuid, queen.xxh3(convert_to(transaction_id, 'UTF8')), status, reason,
-                                      queen.partition_in(partition_id::uuid), delay_ms, keep_lease);
+                                      queen.partition_in(partition_id::uuid), delay_ms, keep_lease, at_offset);
         END IF;
         PERFORM queen.refuse_lease();
     END IF;
@@ -57,19 +57,27 @@ BEGIN
         PERFORM queen.refuse_lease();
     END IF;
 
-    hash := queen.xxh3(convert_to(transaction_id, 'UTF8'));
     -- A conflating lease delivered only its last message.
-    target := queen.first_offset_of(partition_key, hash, CASE WHEN policy.conflation THEN held.batch_end ELSE held.committed + 1 END, held.batch_end);
+    IF at_offset IS NULL THEN
+        hash := queen.xxh3(convert_to(transaction_id, 'UTF8'));
+        target := queen.first_offset_of(partition_key, hash, CASE WHEN policy.conflation THEN held.batch_end ELSE held.committed + 1 END, held.batch_end);
+    ELSIF at_offset <= held.committed THEN
+        RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
+    ELSIF at_offset > held.batch_end OR policy.conflation AND at_offset < held.batch_end THEN
+        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', at_offset USING ERRCODE = 'QL003';
+    ELSE
+        target := at_offset;
+    END IF;
     skips_messages := target > held.committed + 1 AND NOT policy.conflation
         AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1));
     -- If the id was already acknowledged in this batch and is not the next message, the call is a repeat. It must not skip ahead to
     -- a later message with the same id.
-    IF target IS NULL OR skips_messages THEN
+    IF target IS NULL OR skips_messages AND at_offset IS NULL THEN
         IF (queen.offsets_of(partition_key, hash, coalesce(held.attempt_start, held.committed), held.committed)).lowest IS NOT NULL THEN
             RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
         ELSIF target IS NULL THEN
             RAISE EXCEPTION 'unresolvable: transaction not in the ack window (hash purged or never pushed); if leased, the message redelivers'
-                USING ERRCODE = 'QL003', HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop them one at a time and call queen.ack(lease_id).';
+                USING ERRCODE = 'QL003', HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop with details=true and call queen.ack_offset.';
         END IF;
     END IF;
 

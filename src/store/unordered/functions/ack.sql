@@ -50,33 +50,44 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.ack_deliveries FROM PUBLIC;
 
--- Acknowledges one message.
+-- Acknowledges one message, which `hash` or `at_offset` names.
 CREATE OR REPLACE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint,
-    keep_lease boolean DEFAULT false)
+    keep_lease boolean DEFAULT false, at_offset bigint DEFAULT NULL)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
+    -- A pop by label has a group on each of its queues, so the group of an offset depends on the partition.
+    reader constant int := (SELECT group_id FROM queen.deliveries WHERE lease_id = lease AND due_at > clock_timestamp()
+                                AND (at_offset IS NULL OR partition_id + 0 = partition) LIMIT 1);
     named record;
     held record;
     policy record;
     due timestamptz;
     is_last boolean;
 BEGIN
-    IF NOT queen.owns_group(owner, (SELECT group_id FROM queen.deliveries
-                                    WHERE lease_id = lease AND due_at > clock_timestamp() LIMIT 1)) THEN
+    IF NOT queen.owns_group(owner, reader) THEN
         PERFORM queen.refuse_lease();
     END IF;
-    SELECT min(d.partition_id) AS partition_id, min(d.log_offset) AS log_offset, count(DISTINCT d.partition_id) AS partitions INTO named
-    FROM queen.deliveries d, queen.hash_at(d.partition_id, d.log_offset) stored
-    WHERE d.lease_id = lease AND stored = hash AND d.partition_id = coalesce(partition, d.partition_id);
-    IF named.partitions = 0 THEN
-        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message with this transaction id' USING ERRCODE = 'QL003',
-            HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop them one at a time and call queen.ack(lease_id).';
-    ELSIF named.partitions > 1 THEN
-        RAISE EXCEPTION 'partition_id is required because the lease has this transaction id in % partitions', named.partitions
-            USING ERRCODE = 'invalid_parameter_value';
+    IF at_offset IS NULL THEN
+        SELECT min(d.partition_id) AS partition_id, min(d.log_offset) AS log_offset, count(DISTINCT d.partition_id) AS partitions INTO named
+        FROM queen.deliveries d, queen.hash_at(d.partition_id, d.log_offset) stored
+        WHERE d.lease_id = lease AND stored = hash AND d.partition_id = coalesce(partition, d.partition_id);
+        IF named.partitions = 0 THEN
+            RAISE EXCEPTION 'unresolvable: the lease has no unfinished message with this transaction id' USING ERRCODE = 'QL003',
+                HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop with details=true and call queen.ack_offset.';
+        ELSIF named.partitions > 1 THEN
+            RAISE EXCEPTION 'partition_id is required because the lease has this transaction id in % partitions', named.partitions
+                USING ERRCODE = 'invalid_parameter_value';
+        END IF;
+        SELECT ctid, * INTO held FROM queen.deliveries
+        WHERE lease_id = lease AND partition_id + 0 = named.partition_id AND log_offset + 0 = named.log_offset FOR UPDATE;
+    ELSE
+        -- IS TRUE keeps the planner from the index of leases, where it would read the whole batch.
+        SELECT ctid, * INTO held FROM queen.deliveries
+        WHERE partition_id = partition AND group_id = reader AND log_offset = at_offset AND (lease_id = lease) IS TRUE FOR UPDATE;
+        IF NOT FOUND THEN
+            RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', at_offset USING ERRCODE = 'QL003';
+        END IF;
     END IF;
-    SELECT ctid, * INTO held FROM queen.deliveries
-    WHERE lease_id = lease AND partition_id + 0 = named.partition_id AND log_offset + 0 = named.log_offset FOR UPDATE;
     SELECT g.name AS group_name, q.* INTO policy
     FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = held.group_id;
     is_last := NOT EXISTS (SELECT FROM queen.deliveries WHERE lease_id = lease AND ctid <> held.ctid);

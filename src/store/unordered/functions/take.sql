@@ -4,6 +4,7 @@
 --
 -- The arrays from `leases` on have one element per pop. A pop takes at most `wanted` messages from `widths` partitions, and at most
 -- one in `shares` of a partition's backlog. Messages that have reached maxDeliveries are leased to `reaper`.
+-- `fallback_deliveries_max` applies if the queue sets no such limit.
 --
 -- Each result row has one of these kinds:
 --   leased, alone   Pop number `pop` has leased the offsets from `first` to `last`. After `alone`, it must take nothing else.
@@ -13,7 +14,7 @@
 --   no_cursor       The group has no cursor in the partition.
 --   stale           The group does not exist on this queue, or the queue is ordered.
 CREATE OR REPLACE FUNCTION queen.take_messages(queue int, reader int, partitions bigint[], reaper uuid, leases uuid[], seconds float8[],
-    wanted int[], widths int[], shares int[], is_empty boolean[])
+    wanted int[], widths int[], shares int[], is_empty boolean[], fallback_deliveries_max int DEFAULT 0)
 RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8)
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -50,6 +51,8 @@ BEGIN
         kind := 'stale';
         RETURN NEXT;
         RETURN;
+    ELSIF fallback_deliveries_max > 0 AND options.deliveries_max = 0 THEN
+        options.deliveries_max := fallback_deliveries_max;
     END IF;
 
     FOREACH partition IN ARRAY partitions LOOP

@@ -1,15 +1,13 @@
 -- Finishes or releases the deliveries that `lock.sql` has locked.
 --
 --   $1 addresses text[]           $2 wait_seconds float8[] (NULL finishes the message)      $3 is_charged boolean[]
---   $4 last_errors bytea[] (may be shorter; NULL keeps the earlier error)
---
--- A negative wait marks a message that its consumer has only skipped, so that delivery is not counted.
+--   $4 last_errors bytea[] (may be shorter; NULL keeps the earlier error)                  $5 is_uncounted boolean[]
 WITH u AS MATERIALIZED (SELECT unnest($1::text[])::tid AS address, unnest($2::float8[]) AS wait, unnest($3::boolean[]) AS is_charged,
-                               unnest($4::bytea[]) AS error),
+                               unnest($4::bytea[]) AS error, unnest($5::boolean[]) AS is_uncounted),
 finished AS (DELETE FROM queen.deliveries d USING u WHERE d.ctid = u.address AND u.wait IS NULL),
 released AS (
     UPDATE queen.deliveries d SET lease_id = NULL, is_final = false, failures = d.failures + u.is_charged::int,
-        receives = d.receives - (u.wait < 0)::int,
+        receives = d.receives - u.is_uncounted::int,
         last_error = coalesce(queen.unless_removed(d.partition_id, u.error), d.last_error),
         started_at = statement_timestamp(), due_at = statement_timestamp() + make_interval(secs => u.wait)
     FROM u WHERE d.ctid = u.address AND u.wait IS NOT NULL
