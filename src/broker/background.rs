@@ -13,6 +13,7 @@ use crate::broker::ready::scan_schedule;
 use crate::broker::statistics::consumers::REPORT_INTERVAL;
 use crate::broker::{sqs, staged};
 use crate::pinning;
+use crate::store::database::silence;
 use crate::supervisor::Supervisor;
 
 /// The interval of the background cleanup tasks.
@@ -84,6 +85,14 @@ impl Broker {
         });
         self.maintenance.tenants().work(supervisor);
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
+        let handles = (self.store.generation().clone(), self.maintenance.clone());
+        supervisor.repeat("outage_watch", silence::TICK_INTERVAL, &handles, |(generation, maintenance)| async move {
+            if generation.silence().tick() {
+                tracing::warn!("the database is not responding; pops get 503 until it does");
+                maintenance.recheck_pops();
+            }
+            Ok::<(), BrokerError>(())
+        });
         // The name is a released metric label.
         supervisor.repeat("late_changes", RESTORE_CHECK_INTERVAL, &self.store, |store| async move {
             store.check_for_restore().await;

@@ -47,6 +47,9 @@ pub enum BrokerError {
     /// The database has not been reached since this broker started (503 and `Retry-After`).
     #[error("no database connection")]
     NotConnectedYet,
+    /// The database has not responded for seconds, so a queue that seems empty may not be (503 and `Retry-After`).
+    #[error("no database connection")]
+    CutOff,
     /// The response to a `COMMIT` was lost, so the write may or may not have happened (503 and `Retry-After`).
     #[error("the outcome of the commit is unknown: the connection to the database was lost")]
     OutcomeUnknown,

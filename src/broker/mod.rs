@@ -165,12 +165,12 @@ impl Broker {
         self.pop.is_registered(request).await
     }
 
-    /// Resolves when a waiting long poll should try again, or must be rejected because pops are paused or its tenant is
-    /// being moved.
+    /// Resolves when a waiting long poll should try again, or must be rejected because pops are paused, its tenant is
+    /// being moved or the database is unavailable.
     pub async fn pop_due(&self, call: &PopCall) {
         tokio::select! {
             () = call.due() => {}
-            () = self.maintenance().pops_refused(call.request.scope.tenant()) => {}
+            () = self.maintenance().pops_refused(call.request.scope.tenant(), || self.pop.is_cut_off(&call.request)) => {}
         }
     }
 

@@ -86,7 +86,10 @@ impl IntoResponse for ApiError {
                 tracing::warn!(%source, "request failed because the database is unreachable or temporarily unavailable");
                 retry_after(envelope(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()), 1)
             }
-            BrokerError::NotConnectedYet | BrokerError::Stopping | BrokerError::OutcomeUnknown => {
+            BrokerError::NotConnectedYet
+            | BrokerError::CutOff
+            | BrokerError::Stopping
+            | BrokerError::OutcomeUnknown => {
                 retry_after(envelope(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()), 1)
             }
             BrokerError::Failed(text) => {
@@ -129,7 +132,7 @@ pub(super) fn kind(error: &BrokerError) -> &'static str {
     match error {
         BrokerError::Conflict(_) | BrokerError::Invalid(_) | BrokerError::BodyIncomplete => "bad_request",
         BrokerError::Overloaded { .. } => "overloaded",
-        BrokerError::NoDatabase(_) | BrokerError::OutcomeUnknown => "no_database",
+        BrokerError::NoDatabase(_) | BrokerError::CutOff | BrokerError::OutcomeUnknown => "no_database",
         BrokerError::Limited { .. } => "limited",
         BrokerError::Fenced(_) => "fenced",
         BrokerError::NotConnectedYet => "not_booted",

@@ -138,9 +138,16 @@ impl Maintenance {
         self.inner.pop.wait_until_on().await;
     }
 
-    /// Waits until pops are paused for maintenance, or until a tenant move or import blocks this tenant's requests.
-    pub async fn pops_refused(&self, tenant: TenantId) {
-        let is_refused = |is_paused: &bool| *is_paused || self.inner.spool.fences().check(tenant).is_err();
+    /// Makes the waiting pops check again whether they are refused.
+    pub(in crate::broker) fn recheck_pops(&self) {
+        self.inner.pop.changes.send_modify(|_| {});
+    }
+
+    /// Waits until pops are paused for maintenance, a tenant move or import blocks this tenant's requests, or
+    /// `is_cut_off` returns true. Call [`Maintenance::recheck_pops`] when it starts to do so.
+    pub(in crate::broker) async fn pops_refused(&self, tenant: TenantId, is_cut_off: impl Fn() -> bool) {
+        let is_refused =
+            |is_paused: &bool| *is_paused || is_cut_off() || self.inner.spool.fences().check(tenant).is_err();
         // This cannot fail, because `self` owns the sender.
         let _ = self.inner.pop.changes.subscribe().wait_for(is_refused).await;
     }

@@ -203,6 +203,12 @@ impl PopPath {
         popped.map(Some)
     }
 
+    /// Whether the pop must fail instead of waiting or reporting an empty queue, because other brokers may have stored
+    /// messages of which this one cannot learn. SQS receives are exempt, as programs rely on their empty responses.
+    pub(super) fn is_cut_off(&self, request: &PopRequest) -> bool {
+        self.store.generation().silence().is_outage() && request.receive.is_none()
+    }
+
     /// Polls for messages. Returns `None` if the pop must wait, in which case the caller awaits [`PopCall::due`] and
     /// calls this again. At its deadline or at shutdown, the pop returns without messages.
     ///
@@ -213,6 +219,9 @@ impl PopPath {
             return Ok(Some(Popped { policy, ..Popped::default() }));
         }
         let (is_first, mut woken) = call.begin_poll();
+        if woken.is_some() && self.is_cut_off(&call.request) {
+            return Err(BrokerError::CutOff);
+        }
         let handed = woken.as_mut().and_then(ParkedPop::leave);
         let polled = self.poll(call, is_first, handed).await;
         // If this pop was woken, it consumes the wake-up even when the poll failed. Otherwise the wake-up would pass to
@@ -223,6 +232,7 @@ impl PopPath {
         }
         let mut empty = match polled? {
             PollResult::Served(popped) => return Ok(Some(popped)),
+            PollResult::Empty(_) if self.is_cut_off(&call.request) => return Err(BrokerError::CutOff),
             PollResult::Empty(empty) => empty,
         };
         if !call.request.wait || Instant::now() >= call.deadline || self.stop.is_cancelled() {

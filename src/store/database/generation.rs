@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::pinning;
 use crate::store::database::lost_commits::LostCommits;
+use crate::store::database::silence::Silence;
 use crate::store::sequences::Sequences;
 
 /// Returns the server's start time and its statistics reset time. A change in either reveals a restart or failover.
@@ -47,6 +48,7 @@ struct Inner {
     latest: Mutex<Option<(Incarnation, Option<String>)>>,
     has_synchronous_standby: AtomicBool,
     lost_commits: LostCommits,
+    silence: Silence,
     epoch: Instant,
     /// Connections that were opened before this time are not reused. In microseconds since `epoch`.
     reusable_since: AtomicU64,
@@ -65,6 +67,7 @@ impl Default for Inner {
             latest: Mutex::default(),
             has_synchronous_standby: AtomicBool::new(false),
             lost_commits: LostCommits::default(),
+            silence: Silence::default(),
             epoch: Instant::now(),
             reusable_since: AtomicU64::new(0),
             sequences: Sequences::default(),
@@ -89,6 +92,10 @@ impl Generation {
 
     pub fn lost_commits(&self) -> &LostCommits {
         &self.0.lost_commits
+    }
+
+    pub(crate) fn silence(&self) -> &Silence {
+        &self.0.silence
     }
 
     pub(crate) fn has_synchronous_standby(&self) -> bool {

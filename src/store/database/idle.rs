@@ -61,6 +61,7 @@ impl IdleConnections {
         if self.is_closed.load(Ordering::Acquire) {
             return;
         }
+        self.generation.silence().end();
         let since = Instant::now();
         let mut connections = self.connections.lock();
         connections.push_back(Idle { raw, opened, since, purpose });

@@ -11,4 +11,5 @@ pub mod pool;
 pub mod row_meter;
 pub mod session;
 pub mod session_source;
+pub(crate) mod silence;
 pub mod tls;

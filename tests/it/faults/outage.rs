@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::json;
 
@@ -145,4 +146,35 @@ async fn a_broker_stops_without_its_database() {
     proxy.go_down();
     eventually(PATIENCE, async || !broker.is_healthy().await).await;
     drop(broker); // fails the test if it takes too long
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_off_broker_reports_no_empty_queue() {
+    let case = async |is_silent: bool| {
+        let db = Database::migrated().await;
+        let proxy = Proxy::to(&db).await;
+        let process = BrokerProcess::on_with(&proxy.url, &[("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "3000")]).await;
+        let client = process.client();
+        client.configure("q", json!({ "namespace": "n" })).await;
+        client.configure("jobs", json!({ "ordered": false })).await;
+        let pops = [Pop::queue("q"), Pop::queue("jobs").auto_ack(), Pop::discover().set("namespace", "n")];
+        let expect_refusal = async |pop: Pop| {
+            let reply = client.pop_reply(&pop).await.expect(503);
+            // Queen MQ's Python client survives only an error that mentions the connection.
+            assert_eq!(reply.json()["error"], "no database connection");
+            assert!(reply.headers.contains_key("retry-after"));
+        };
+        // These long polls would outlast the test, so the broker must end them.
+        tokio::join!(join_all(pops.iter().map(|pop| expect_refusal(pop.clone().wait_ms(600_000)))), async {
+            eventually(PATIENCE, async || client.metric("queen_parked_long_polls").await >= 3.0).await;
+            if is_silent { proxy.hold() } else { proxy.go_down() }
+        });
+        join_all(pops.iter().map(|pop| expect_refusal(pop.clone()))).await;
+        client.get("/readyz").await.expect(200);
+
+        proxy.flow();
+        proxy.come_back();
+        eventually(3 * PATIENCE, async || client.pop_reply(&pops[0]).await.status == 204).await;
+    };
+    join_all([false, true].map(case)).await;
 }

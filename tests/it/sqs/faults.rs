@@ -183,3 +183,22 @@ async fn a_delayed_message_does_not_re_create_its_queue() {
     eventually(3 * PATIENCE, async || sqlx::query_scalar(is_gone).fetch_one(&broker.db.pool).await.unwrap()).await;
     broker.get("/api/v1/resources/queues/deleted").await.expect(404);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_receive_outlasts_an_outage_that_ends_native_pops() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    sqs.create("q", json!({})).await.unwrap();
+    let native = async {
+        broker.get("/api/v1/pop/queue/native?wait=true&timeout=600000").await.expect(503);
+        proxy.come_back();
+        let send = async || sqs.send("q", "after").await.is_ok();
+        eventually(3 * PATIENCE, send).await;
+    };
+    let (received, (), ()) =
+        tokio::join!(sqs.on("q", "ReceiveMessage", json!({ "WaitTimeSeconds": 20 })), native, async {
+            broker.wait_until_idle_with(2).await;
+            proxy.go_down();
+        });
+    assert_eq!(received.unwrap()["Messages"][0]["Body"], "after");
+}
