@@ -59,7 +59,7 @@ class Proxy:
 
     def brokers_in_service(self) -> int:
         rows = (line.split(",") for line in self.command("show stat -1 4 -1").splitlines()[1:] if line)
-        return sum(row[17] == "UP" and row[36] == "L7OK" for row in rows)
+        return sum(row[0] in CELL_OFFSETS and row[17] == "UP" and row[36] == "L7OK" for row in rows)
 
 
 def write_command(binary: Path, proxy: Proxy, token: str | None = None) -> Path:

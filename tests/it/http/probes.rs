@@ -10,6 +10,7 @@ use tokio::process::{Child, Command};
 use crate::harness::{Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually};
 
 const OPERATIONS: &str = include_str!("../../../docs/operations.md");
+const CELLS: &str = include_str!("../../../packaging/cells/haproxy.cfg");
 const KUBERNETES: &str = include_str!("../../../packaging/kubernetes.yaml");
 const COMPOSE: &str = include_str!("../../../packaging/compose.yaml");
 
@@ -23,7 +24,7 @@ async fn status(client: &Client, path: &str) -> Option<u16> {
     Some(http.get(format!("http://{}{path}", client.address)).send().await.ok()?.status().as_u16())
 }
 
-/// HAProxy with the documented backend. `/status` goes to a second backend that checks `/health`, and so shows an outage.
+/// HAProxy with the documented backend. `/status` fails once HAProxy has found both brokers unhealthy.
 fn haproxy(folder: &std::path::Path, brokers: [SocketAddr; 2]) -> (Child, Client) {
     let mut backend = between(OPERATIONS, "```haproxy\n", "```").to_owned();
     for (documented, address) in ["10.0.0.1:6632", "10.0.0.2:6632"].into_iter().zip(brokers) {
@@ -31,10 +32,28 @@ fn haproxy(folder: &std::path::Path, brokers: [SocketAddr; 2]) -> (Child, Client
         backend = backend.replace(documented, &address.to_string());
     }
     let mut config = String::from("global\n  maxconn 100\ndefaults\n  mode http\n  timeout client 1m\n");
-    config
-        .push_str("frontend entry\n  bind fd@0\n  use_backend control if { path /status }\n  default_backend regent\n");
-    let control = backend.replace("backend regent", "backend control").replace("/readyz", "/health");
-    write!(config, "{backend}{control}").unwrap();
+    config.push_str("frontend entry\n  bind fd@0\n  default_backend regent\n");
+    config.push_str(
+        "  http-request return status 503 if { path /status } !{ srv_is_up(regent/a) } !{ srv_is_up(regent/b) }\n",
+    );
+    run_haproxy(folder, &(config + &backend))
+}
+
+/// HAProxy with the configuration for cells. Both cells have the same brokers.
+fn haproxy_of_cells(folder: &std::path::Path, brokers: [SocketAddr; 2]) -> (Child, Client) {
+    let mut settings =
+        String::from("global\n  maxconn 100\n  setenv CELLS_LISTEN fd@0\n  setenv CELLS_MAP /dev/null\n");
+    for socket in ["CELLS_SOCKET", "CELL_A_LISTEN", "CELL_B_LISTEN"] {
+        writeln!(settings, "  setenv {socket} {}", folder.join(socket).display()).unwrap();
+    }
+    for (number, address) in (1..).zip(brokers) {
+        writeln!(settings, "  setenv CELL_A_BROKER_{number} {address}\n  setenv CELL_B_BROKER_{number} {address}")
+            .unwrap();
+    }
+    run_haproxy(folder, &(settings + CELLS))
+}
+
+fn run_haproxy(folder: &std::path::Path, config: &str) -> (Child, Client) {
     let path = folder.join("haproxy.cfg");
     std::fs::write(&path, config).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -115,4 +134,25 @@ async fn the_compose_health_check_passes() {
     let script: String = serde_json::from_str(between(COMPOSE, "\"bash\", \"-c\", ", "]\n")).unwrap();
     let script = script.replace("/6632", &format!("/{}", broker.address.port()));
     assert!(Command::new("bash").args(["-c", &script]).status().await.unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_documented_haproxies_avoid_a_broker_that_alone_has_lost_its_database() {
+    let (cut_off, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    let healthy = Broker::start(&cut_off.db.url, Road::Fused).await;
+    proxy.go_down();
+    // One of the two orders hashes this client to the broker that is cut off.
+    for brokers in [[cut_off.address, healthy.address], [healthy.address, cut_off.address]] {
+        for start in [haproxy, haproxy_of_cells] {
+            let folder = tempfile::tempdir().unwrap();
+            let (_haproxy, balanced) = start(folder.path(), brokers);
+            let mut served_in_a_row = 0;
+            eventually(3 * PATIENCE, async || {
+                let is_served = status(&balanced, "/api/v1/pop/queue/q").await == Some(204);
+                served_in_a_row = if is_served { served_in_a_row + 1 } else { 0 };
+                served_in_a_row == 4
+            })
+            .await;
+        }
+    }
 }
