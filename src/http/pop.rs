@@ -150,7 +150,7 @@ async fn serve(state: AppState, handoff: Option<Extension<Handoff>>, mut call: B
 pub async fn try_pop(state: &AppState, call: &mut PopCall, handoff: Option<&Handoff>) -> ApiResult<Option<Response>> {
     let broker = state.broker()?;
     let maintenance = broker.maintenance();
-    let (wait, conflation) = (call.request.wait, call.request.conflation);
+    let (is_interruptible, conflation) = (call.request.wait && !call.request.auto_ack, call.request.conflation);
     state.spool.fences().check(call.request.scope.tenant())?;
     if maintenance.is_on(Mode::Pop) {
         return paused(conflation).map(Some);
@@ -158,8 +158,8 @@ pub async fn try_pop(state: &AppState, call: &mut PopCall, handoff: Option<&Hand
     let popped = tokio::select! {
         popped = broker.pop(call) => popped?,
         // End the long poll if an operator pauses pops. Messages leased at that instant are redelivered after the lease
-        // expires.
-        () = maintenance.pops_paused(), if wait => return paused(conflation).map(Some),
+        // expires. An `autoAck` attempt must finish, because its ack may be committing.
+        () = maintenance.pops_paused(), if is_interruptible => return paused(conflation).map(Some),
     };
     popped.map(|popped| respond(broker, &call.request, popped, handoff)).transpose()
 }

@@ -291,7 +291,11 @@ impl PopPath {
             let generation = self.store.generation().current();
             let attempt = Box::pin(pinning::scope(Some(generation), self.attempt(call, is_first, handed.take()))).await;
             // After a failover, the attempt's ids may belong to another queue, so start again from the names.
-            if self.store.generation().current() != generation && !matches!(attempt, Ok(Attempt::Served(_))) {
+            // An `autoAck` pop that may have consumed messages must report that instead.
+            if self.store.generation().current() != generation
+                && !matches!(attempt, Ok(Attempt::Served(_)))
+                && !(call.request.auto_ack && matches!(attempt, Err(BrokerError::OutcomeUnknown)))
+            {
                 continue;
             }
             match attempt? {

@@ -3,6 +3,7 @@
 //! What is judged is the answer against the rows: success is never told without a commit, and nothing is told twice.
 
 mod acks;
+mod auto_acks;
 mod deduplication;
 pub mod hanging_commits;
 mod lost_history;
