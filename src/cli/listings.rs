@@ -49,9 +49,10 @@ impl Queues {
         // A script may really search for a word such as "config", and expects an empty list.
         if let Some(hint) = names::command_hint("queue", &wanted).filter(|_| !out.is_json) {
             if queues.is_empty() {
-                return Err(Failure::Failed(format!("No queue has {wanted:?} in its name.{hint}")));
+                note(&format!("No queue has {wanted:?} in its name.{hint}"));
+            } else {
+                note(&format!("Showing only the queues that have {wanted:?} in their name."));
             }
-            note(&format!("Showing only the queues that have {wanted:?} in their name."));
         }
         out.print_result(&json!({ "queues": queues }), |out| {
             let mut table = Table::new(&["queue", "pending>", "leased>", "stored>", "dead letters>", "partitions>"]);

@@ -12,7 +12,8 @@ async fn a_guessed_command_gets_a_suggestion_unless_it_names_a_queue() {
     let steps = [
         (0, "version", env!("CARGO_PKG_VERSION")),
         (1, "queue list", "regent queues"),
-        (1, "queues list", "regent queues"),
+        (0, "queues list", "regent queues"),
+        (0, "queues config", "No queues found"),
         (0, "queues config --json", "[]"),
         (1, "group ls", "regent groups"),
         (1, "queue create", "regent queue NAME --create"),
