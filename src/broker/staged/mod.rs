@@ -51,6 +51,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// while it waits for open transactions that will send no `NOTIFY`. If PostgreSQL allows prepared transactions, it
 /// never stops polling.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Replaces [`SLOW_POLL_INTERVAL`] until the first row arrives, because many databases allow prepared transactions
+/// although no application pushes from SQL.
+const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Every broker checks for `queen.push` and `queen.ack` rows at this interval, in case the polling broker hangs.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The delay before reconnecting after an error.
@@ -146,7 +149,7 @@ impl StagedWork {
                 state.since = unchanged;
             } else if desk.start_polling().await? {
                 state.oldest_rows = None;
-                if is_notified || self.sweep(desk, &mut state).await? {
+                if is_notified || desk.never_sleeps() || self.sweep(desk, &mut state).await? {
                     self.stay_awake(desk, &mut state, stop).await?;
                 }
                 desk.stop_polling().await?;
@@ -174,13 +177,12 @@ impl StagedWork {
         state: &mut PollState,
         stop: &CancellationToken,
     ) -> BrokerResult<()> {
-        let mut found = Instant::now();
+        let (mut found, mut slow_interval) = (Instant::now(), UNUSED_POLL_INTERVAL);
         while !stop.is_cancelled() && (desk.never_sleeps() || found.elapsed() < IDLE_TIMEOUT) {
             if self.sweep(desk, state).await? {
-                found = Instant::now();
+                (found, slow_interval) = (Instant::now(), SLOW_POLL_INTERVAL);
             } else {
-                tokio::time::sleep(if found.elapsed() < IDLE_TIMEOUT { POLL_INTERVAL } else { SLOW_POLL_INTERVAL })
-                    .await;
+                tokio::time::sleep(if found.elapsed() < IDLE_TIMEOUT { POLL_INTERVAL } else { slow_interval }).await;
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use serde_json::json;
 use sqlx::Connection;
 
 use super::{application, code, push, stored};
-use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, Server, TestBroker, eventually};
 
 fn all(queue: &str) -> Pop {
     Pop::queue(queue).group("g").all().partitions(0).batch(1000)
@@ -151,4 +151,25 @@ async fn what_cannot_be_stored_now_waits_in_order_and_holds_up_no_other_partitio
     })
     .await;
     assert_eq!(ids, ["a", "b"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_can_be_prepared_beside_a_quiet_broker() {
+    let server = tokio::task::block_in_place(|| Server::configured("max_prepared_transactions = 2\n"));
+    let db = Database::of(&server, "app").await;
+    let process = BrokerProcess::on(&db.url).await;
+    // The broker starts to poll shortly after its boot. It also polls briefly for other reasons, so one success is not enough.
+    let mut prepared_in_a_row = 0;
+    let prepare = "BEGIN; SELECT queen.push('q', 'p', '1'); PREPARE TRANSACTION 'order'";
+    eventually(3 * PATIENCE, async || {
+        if prepared_in_a_row > 0 {
+            db.execute("ROLLBACK PREPARED 'order'").await;
+        }
+        let is_prepared = sqlx::raw_sql(prepare).execute(&db.pool).await.is_ok();
+        prepared_in_a_row = if is_prepared { prepared_in_a_row + 1 } else { 0 };
+        prepared_in_a_row == 20
+    })
+    .await;
+    db.execute("COMMIT PREPARED 'order'").await;
+    assert_eq!(process.client().pop(&all("q").wait_ms(20_000)).await.messages.len(), 1);
 }
