@@ -235,6 +235,19 @@ impl AppendTx {
         found.iter().map(stored_hashes_of).collect()
     }
 
+    /// Returns, for each partition, the offset below which both the messages and their hashes are deleted.
+    pub async fn forgotten_below(&mut self, partitions: &[PartitionId]) -> StoreResult<Vec<Offset>> {
+        let sql = concat!(
+            "SELECT coalesce((SELECT least(log_start, txns_start) FROM queen.log_partitions WHERE",
+            crate::store::newest!("id", "u.partition_id"),
+            "), 0) FROM unnest($1::bigint[]) WITH ORDINALITY AS u (partition_id, nth) ORDER BY u.nth"
+        );
+        let ids: Vec<i64> = partitions.iter().map(|id| id.0).collect();
+        let starts: Vec<i64> =
+            sqlx::query_scalar(sql).bind(ids).fetch_all(&mut *self.tx).timed("deduplication probe").await?;
+        Ok(starts.into_iter().map(Offset).collect())
+    }
+
     /// Returns the shift (`shared.rs`) of each row that has one, and whose messages retention has deleted.
     pub async fn shifts_of_deleted(&mut self, rows: &[StoredHashes]) -> StoreResult<Vec<Option<i64>>> {
         sqlx::query_scalar(

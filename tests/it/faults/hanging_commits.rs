@@ -186,3 +186,32 @@ async fn an_ack_that_commits_late_frees_its_partition() {
     holder.rollback().await.unwrap();
     eventually(PATIENCE, async || client.pop(&pop).await.ids() == ["second"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_spool_warns_only_if_retention_has_left_no_trace_of_a_late_commit() {
+    let case = async |keeps_hashes: bool| {
+        let db = Database::migrated().await;
+        prepare_to_hold_commits(&db).await;
+        let proxy = Proxy::to(&db).await;
+        let process = BrokerProcess::on(&proxy.url).await;
+        let client = process.client();
+        client.push_ids("q", "p", ["before"]).await;
+        let holder = hold_commits(&db).await.unwrap();
+        let (pushed, ()) = tokio::join!(client.push(json!([item("q", "late")])), async {
+            eventually(PATIENCE, async || db.lock_waits("%").await > 0).await;
+            proxy.go_down();
+        });
+        assert_eq!(pushed[0].status, "buffered");
+        holder.rollback().await.unwrap();
+        eventually(PATIENCE, async || db.last_offset("q", "p").await == Some(1)).await;
+        db.execute("DELETE FROM queen.log_segments; UPDATE queen.log_partitions SET log_start = 2").await;
+        if !keeps_hashes {
+            db.execute("DELETE FROM queen.log_txns; UPDATE queen.log_partitions SET txns_start = 2").await;
+        }
+        proxy.come_back();
+        eventually(3 * PATIENCE, async || client.get("/api/v1/status/buffers").await.json()["pending"] == 0).await;
+        assert_eq!(db.last_offset("q", "p").await, Some(if keeps_hashes { 1 } else { 2 }));
+        eventually(PATIENCE, async || process.log().contains("may be stored twice") != keeps_hashes).await;
+    };
+    tokio::join!(case(true), case(false));
+}

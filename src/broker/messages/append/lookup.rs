@@ -86,11 +86,16 @@ impl Append<'_> {
             let requested = parts.iter().flat_map(|part| part.packed.hashes.iter().copied()).collect();
             runs.extend(self.tx.dated_between(&earlier, &requested).await?);
         }
-        if parts.iter().any(|part| !part.tried.is_empty()) {
+        let is_retry = parts.iter().any(|part| !part.tried.is_empty());
+        if is_retry {
             runs.extend(Box::pin(self.search_retried(parts)).await?);
             Box::pin(self.recognize_deleted(parts, &runs)).await?;
         }
-        self.take_originals(parts, &runs).await
+        self.take_originals(parts, &runs).await?;
+        if is_retry {
+            Box::pin(self.warn_of_unverifiable(parts, now_ms)).await?;
+        }
+        Ok(())
     }
 
     /// Returns the partition of `part`, if its new messages must be checked for duplicates.

@@ -21,6 +21,8 @@ use crate::store::messages::shared::SHIFT_MAX;
 pub(super) const UNLIMITED_AGE: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Limits one read to 32 MiB of hashes.
 const SPANS_PER_READ: usize = 64;
+/// After this time, an empty partition may have been deleted, and its offsets started again.
+const PARTITION_CLEANUP_MIN: Duration = Duration::from_secs(86_400);
 
 impl Append<'_> {
     /// Returns the rows of hashes that start after a recorded offset, and contain the key of a retried message. Where
@@ -63,6 +65,38 @@ impl Append<'_> {
                 {
                     partition.found(*hash, Original { offset: Offset(offset), id, age: row.age });
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs the retried messages that were not found, if retention may have deleted every trace of them.
+    pub(super) async fn warn_of_unverifiable(&mut self, parts: &[Part<'_>], now_ms: i64) -> StoreResult<()> {
+        let (mut retried, mut ids) = (Vec::new(), Vec::new());
+        for part in parts {
+            if let Some(partition) = self.partition(part.nth).filter(|_| !part.tried.is_empty()) {
+                retried.push(part);
+                ids.push(partition.id());
+            }
+        }
+        let starts = self.tx.forgotten_below(&ids).await?;
+        for (part, start) in retried.into_iter().zip(starts) {
+            let Some(partition) = self.partition_mut(part.nth) else { continue };
+            let may_be_recreated = part.waited(now_ms) >= PARTITION_CLEANUP_MIN;
+            let mut doubtful = Vec::new();
+            for (index, (tried, id)) in part.tried.iter().zip(&part.packed.ids).enumerate() {
+                if tried.is_some_and(|at| may_be_recreated || (0..start.0).contains(&at.0))
+                    && partition.stored(part, index).is_none()
+                {
+                    doubtful.push(id);
+                }
+            }
+            if let Some(first_id) = doubtful.first() {
+                let key = &partition.locked().key;
+                tracing::warn!(
+                    queue_id = key.queue.0, partition = ?key.name, messages = doubtful.len(), %first_id,
+                    "messages may be stored twice: their first commit had an unknown outcome, and retention may have deleted its rows"
+                );
             }
         }
         Ok(())
