@@ -28,12 +28,18 @@ const ERRORS: [(&str, ResponseSpec); 8] = [
         ),
     ),
     ("TooLarge", ResponseSpec::new("413", "The body is larger than the route accepts").of(TEXT).typed("text/plain")),
-    ("Moved", ResponseSpec::new("421", "The tenant has moved to another cell. Nothing was changed")),
+    (
+        "Moved",
+        ResponseSpec::new(
+            "421",
+            "The tenant has moved to another cell. Send the request there. Some acks of a batch may have taken effect",
+        ),
+    ),
     (
         "TooManyRequests",
         ResponseSpec::new(
             "429",
-            "The broker is overloaded, a rate limit was reached, the tenant is being moved, or the body did not arrive in time. Nothing was changed; retry after `Retry-After` seconds",
+            "The broker is overloaded, a rate limit was reached, the tenant is being moved, or the body did not arrive in time. Retry after `Retry-After` seconds. An erasure, or a batch of acks during a move, may have taken effect in part",
         ),
     ),
     (
