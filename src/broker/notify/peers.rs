@@ -373,6 +373,9 @@ impl Peers {
             let Some(before) = self.inner.presence.lock().on_read(from, number, Instant::now()) else { continue };
             missed += 1;
             lost += before;
+            if details.is_last {
+                self.inner.presence.lock().on_stopped(from);
+            }
             self.apply(from, word, details);
         }
         metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_MISSED).increment(missed + lost);

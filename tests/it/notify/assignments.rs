@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::{park, two_brokers};
-use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, TestBroker, eventually, numbered};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 /// Waits until a broker has sent a notification that matches the pattern.
 async fn wait_for_notification(db: &Database, pattern: &str) {
@@ -64,6 +64,11 @@ async fn a_clean_stop_causes_no_scan() {
     let db = a.stop_keeping_the_database().await;
     parked.await.unwrap();
     wait_for_notification(&db, "is_last").await;
+    assert_no_silence_since(&db, &b, silences).await;
+}
+
+/// Asserts that the broker takes no stopped peer for a crashed one. `silences` is its count from before the stop.
+async fn assert_no_silence_since(db: &Database, b: &Client, silences: f64) {
     // These two brokers fall silent together, and later than the stopped one. A single one could be mistaken for it.
     let beats = [(); 2].map(|()| json!({ "from": uuid::Uuid::new_v4(), "number": 1, "word": "Beat" }).to_string());
     let notify = sqlx::query("SELECT pg_notify('regent', beat) FROM unnest($1::text[]) AS beat");
@@ -90,4 +95,20 @@ async fn notifications_are_stored_while_notify_fails() {
     a.push_ids("q", "p", ["m"]).await;
     wait_for_notification(&a.db, "Landed").await;
     assert_eq!(parked.await.unwrap().0.ids(), ["m"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clean_stop_that_is_read_from_the_table_causes_no_scan() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let (client, stopped) = (process.client(), uuid::Uuid::new_v4());
+    let beats = [(1, false), (2, true)].map(|(number, is_last)| {
+        (number, json!({ "from": stopped, "number": number, "word": "Beat", "is_last": is_last }).to_string())
+    });
+    let store = db.store().await;
+    store.store_notifications(stopped, &beats).await.unwrap();
+    store.heartbeat(stopped, "stopped").await.unwrap();
+    eventually(PATIENCE, async || client.metric("regent_peer_notifications_missed_total").await >= 2.0).await;
+    db.execute("DELETE FROM queen.broker_words").await;
+    assert_no_silence_since(&db, &client, 0.0).await;
 }
