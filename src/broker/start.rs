@@ -397,6 +397,7 @@ impl Broker {
         };
         let eraser = Eraser {
             store: store.clone(),
+            queues: queues.clone(),
             spool: spool.clone(),
             memory: memory.clone(),
             limits: limits.clone(),

@@ -26,7 +26,7 @@ use crate::store::messages::segments::{SegmentKey, Span};
 use crate::store::{StoreError, StoreResult};
 
 /// The payload bytes that a search reads at a time. A larger segment is read on its own.
-const READ_BYTES_MAX: usize = 2 << 20;
+pub(super) const READ_BYTES_MAX: usize = 2 << 20;
 /// A rewrite holds a segment in stored and decoded form, before and after the change, and sends it once more.
 const COPIES: usize = 5;
 /// Later passes search the messages that have arrived meanwhile, among which a concurrent replay may have put a copy.
@@ -271,6 +271,6 @@ impl<'a> Removal<'a> {
     }
 }
 
-fn damaged((partition, base): SegmentKey, error: &FrameError) -> StoreError {
+pub(super) fn damaged((partition, base): SegmentKey, error: &FrameError) -> StoreError {
     corrupt("log_segments", format!("{partition}/{base}: {error}"))
 }

@@ -5,6 +5,7 @@
 
 mod message;
 mod placeholders;
+mod sqs_groups;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use uuid::Uuid;
 use self::message::Removal;
 use crate::broker::admin::audit::{AuditEntry, AuditTrail, Trail};
 use crate::broker::admin::maintenance::Maintenance;
+use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
@@ -58,6 +60,7 @@ pub struct Erased {
 #[derive(Debug)]
 pub struct Eraser {
     pub(super) store: Store,
+    pub(super) queues: QueueDirectory,
     pub(super) spool: Spool,
     pub(super) memory: Memory,
     pub(super) limits: Limits,
@@ -80,6 +83,16 @@ impl Eraser {
     /// Returns `None` if there is no such queue or message. A missing partition is erased nevertheless, because a spool
     /// may hold its first messages.
     pub async fn erase(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
+        let erased = self.erase_extent(queue, extent).await?;
+        if has_found_nothing(erased.as_ref())
+            && let Some((partition, id)) = Box::pin(self.find_in_sqs_groups(queue, extent)).await?
+        {
+            return self.erase_extent(queue, Extent::Message(&partition, id)).await;
+        }
+        Ok(erased)
+    }
+
+    async fn erase_extent(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
         if !self.may_hold_messages(queue, extent).await? {
             return Ok(None);
         }
@@ -101,6 +114,16 @@ impl Eraser {
 
     /// Returns what [`Eraser::erase`] would do now.
     pub async fn preview(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
+        let erased = self.preview_extent(queue, extent).await?;
+        if has_found_nothing(erased.as_ref())
+            && let Some((partition, id)) = Box::pin(self.find_in_sqs_groups(queue, extent)).await?
+        {
+            return self.preview_extent(queue, Extent::Message(&partition, id)).await;
+        }
+        Ok(erased)
+    }
+
+    async fn preview_extent(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
         if !self.may_hold_messages(queue, extent).await? {
             return Ok(None);
         }
@@ -216,6 +239,10 @@ impl Eraser {
         self.group_caches.forget_cursor(group, partition);
         self.peers.cursor_moved(queue, group, partition);
     }
+}
+
+fn has_found_nothing(erased: Option<&Erased>) -> bool {
+    erased.is_none_or(|erased| erased.counts == Counts::default())
 }
 
 fn is_locked(error: &StoreError) -> bool {

@@ -47,6 +47,19 @@ impl<'a> Wanted<'a> {
         Ok(found)
     }
 
+    /// Whether the segment has a message that was sent through SQS, and has this `MessageId`.
+    pub(super) fn is_sqs_message_in(self, frames: &Frames) -> Result<bool, FrameError> {
+        for frame in frames.iter() {
+            let frame = frame?;
+            if (self.uuid == Some(frame.id) || frame.transaction_id == Some(self.text))
+                && frame.headers.is_some_and(|all| headers::value(all, headers::SEND).is_some())
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the segment's body with a placeholder for each match.
     pub(super) fn replace(self, frames: &Frames, base: Offset) -> Result<Vec<u8>, FrameError> {
         let mut body = Vec::with_capacity(frames.bytes());

@@ -3,6 +3,7 @@
 //! A row of `queen.erasures` holds the cutoff and the progress. Each step locks that row first.
 
 pub mod messages;
+pub mod sqs_groups;
 
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
