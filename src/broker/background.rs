@@ -112,6 +112,7 @@ impl Broker {
         });
         supervisor.run("discovery", &self.pop.discovery, |discovery, stop| async move { discovery.run(&stop).await });
         supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
+        supervisor.run("ack_relay", &self.peers, |peers, stop| async move { peers.run_ack_relay(&stop).await });
         supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });
         supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
         self.run_pinned(supervisor, "unknown_commits", &self.peers, |peers, stop| async move {

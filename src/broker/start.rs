@@ -115,8 +115,14 @@ impl Broker {
         let releases = Arc::new(announcer.clone());
         let sealer = ErrorSealer { queues: queues.clone(), encryption: encryption.clone() };
         let ack = AckPipeline::start(store.clone(), config, memory.clone(), releases, activity.clone(), sealer);
-        let known =
-            GroupCaches { groups: groups.clone(), ready: ready.clone(), ack: ack.clone(), activity: activity.clone() };
+        let pacing = Pacing::new(&store, &ack);
+        let known = GroupCaches {
+            groups: groups.clone(),
+            ready: ready.clone(),
+            ack: ack.clone(),
+            pacing: pacing.clone(),
+            activity: activity.clone(),
+        };
         let name = config.server_id.clone();
         let walks = ReadyRescans::new(ready.clone(), store.generation().clone());
         let peers = Peers::new(name, store.clone(), queues.clone(), known.clone(), walks, outbox);
@@ -129,7 +135,6 @@ impl Broker {
         let unordered =
             Unordered { store: store.clone(), ack: ack.clone(), memory: memory.clone(), activity: activity.clone() };
         let receipts = Receipts::new(&unordered, &announcer, &writing, &encryption, waiting_max);
-        let pacing = Pacing::new(&store, &ack);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
         let hash_searches = fusion.searches().clone();

@@ -23,6 +23,7 @@ mod pace;
 pub mod pacing;
 pub mod plan;
 pub mod registry;
+pub mod relay;
 pub mod resolve;
 pub mod statements;
 pub mod status;

@@ -1,8 +1,8 @@
 //! Follows the batches whose size the broker chose. Their acks set the group's next batch size (`pace.rs`), and an
 //! ack of a part of such a batch renews its lease.
 //!
-//! A broker learns only from the batches that it delivered itself. Any broker can renew a lease, because its id shows
-//! that the batch was chosen.
+//! A broker learns from the batches that it delivered itself, whose acks the other brokers report (`relay.rs`). Any
+//! broker can renew a lease, because its id shows that the batch was chosen.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::AckPipeline;
 use super::pace::Pace;
+use super::relay::{AckReport, IDS_MAX, Relay, short_id};
 use super::statements::PER_CALLER_MAX;
 use crate::ids::{GroupId, LeaseId, LeaseScope, TransactionHash, uuid_time_ms};
 use crate::store::Store;
@@ -37,6 +38,8 @@ struct OpenBatch {
     parts: Vec<(TransactionHash, i64)>,
     lease: Duration,
     delivered_at: Instant,
+    /// The time from the delivery to the latest ack.
+    took: Duration,
     renewed_at: Instant,
     has_failed: bool,
 }
@@ -63,11 +66,22 @@ pub struct Pacing {
     batches: Arc<Mutex<LinkedHashMap<LeaseId, OpenBatch>>>,
     /// By group, and by whether its queue is ordered.
     paces: Arc<Mutex<LinkedHashMap<(GroupId, bool), Pace>>>,
+    relay: Arc<Relay>,
 }
 
 impl Pacing {
     pub fn new(store: &Store, ack: &AckPipeline) -> Pacing {
-        Pacing { store: store.clone(), ack: ack.clone(), batches: Arc::default(), paces: Arc::default() }
+        Pacing {
+            store: store.clone(),
+            ack: ack.clone(),
+            batches: Arc::default(),
+            paces: Arc::default(),
+            relay: Arc::default(),
+        }
+    }
+
+    pub(in crate::broker) fn relay(&self) -> &Relay {
+        &self.relay
     }
 
     /// Returns the size of the group's next batch, before any upper limit.
@@ -110,6 +124,7 @@ impl Pacing {
                 parts,
                 lease,
                 delivered_at: now,
+                took: Duration::ZERO,
                 renewed_at: now,
                 has_failed: false,
             },
@@ -148,9 +163,58 @@ impl Pacing {
         let is_over = progress.has_released && matches!(self.store.ids().scope_of(lease), LeaseScope::One(_));
         let mut batches = self.batches.lock();
         let Some(batch) = batches.get_mut(&lease) else {
+            self.report(lease, progress, is_over);
             let age_ms = uuid_time_ms(lease.0).map_or(0, |minted| Utc::now().timestamp_millis().abs_diff(minted));
             return progress.acked > 0 && !is_over && Duration::from_millis(age_ms) > RENEWAL_INTERVAL;
         };
+        self.learn(lease, batch, progress, is_over, Duration::ZERO);
+        if batch.acked >= batch.size {
+            batches.remove(&lease);
+            return false;
+        }
+        let is_due = progress.acked > 0 && batch.renewed_at.elapsed() > RENEWAL_INTERVAL;
+        if is_due {
+            batch.renewed_at = Instant::now();
+        }
+        is_due
+    }
+
+    /// Queues acks for the broker that has delivered their batch.
+    fn report(&self, lease: LeaseId, progress: &Progress, is_over: bool) {
+        let Progress { acked, is_late, has_failed, .. } = *progress;
+        if acked > 0 || is_late {
+            let wanted = if is_over || lease.is_unordered() { 0 } else { IDS_MAX };
+            let ids = progress.ids.iter().rev().take(wanted).copied().map(short_id).collect();
+            let acked = u32::try_from(acked).unwrap_or(u32::MAX);
+            self.relay.add(AckReport { lease: lease.0, acked, age_ms: 0, ids, is_over, is_late, has_failed });
+        }
+    }
+
+    /// Records acks that another broker has committed. That broker also renews their lease.
+    pub(in crate::broker) fn record_relayed(&self, report: &AckReport) {
+        let (lease, mut batches) = (LeaseId(report.lease), self.batches.lock());
+        let Some(batch) = batches.get_mut(&lease) else { return };
+        let progress = Progress {
+            acked: report.acked.into(),
+            ids: batch
+                .parts
+                .iter()
+                .map(|(last, _)| *last)
+                .filter(|last| report.ids.contains(&short_id(*last)))
+                .collect(),
+            is_late: report.is_late,
+            has_failed: report.has_failed,
+            ..Progress::default()
+        };
+        self.learn(lease, batch, &progress, report.is_over, Duration::from_millis(report.age_ms.into()));
+        if batch.acked >= batch.size {
+            batches.remove(&lease);
+        }
+    }
+
+    /// Adds acks that were committed `age` ago to their batch, and adjusts the size of the group's next one.
+    fn learn(&self, lease: LeaseId, batch: &mut OpenBatch, progress: &Progress, is_over: bool, age: Duration) {
+        batch.took = batch.took.max(batch.delivered_at.elapsed().saturating_sub(age));
         // On an ordered queue, one ack can complete all earlier messages too.
         batch.acked = if is_over { batch.size } else { batch.acked + progress.acked };
         if batch.acked < batch.size && !lease.is_unordered() {
@@ -163,20 +227,11 @@ impl Pacing {
         batch.has_failed |= progress.has_failed && batch.size > 1;
         self.adjust(batch.group, lease, |pace| {
             if progress.acked > 0 {
-                pace.acked(batch.acked.max(batch.implied), batch.delivered_at.elapsed(), batch.lease);
+                pace.acked(batch.acked.max(batch.implied), batch.took, batch.lease);
             }
             if batch.has_failed || progress.is_late && progress.acked == 0 {
                 pace.shrink(batch.size);
             }
         });
-        if batch.acked >= batch.size {
-            batches.remove(&lease);
-            return false;
-        }
-        let is_due = progress.acked > 0 && batch.renewed_at.elapsed() > RENEWAL_INTERVAL;
-        if is_due {
-            batch.renewed_at = Instant::now();
-        }
-        is_due
     }
 }

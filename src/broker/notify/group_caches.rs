@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::broker::ack::AckPipeline;
+use crate::broker::ack::pacing::Pacing;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::group::Release;
@@ -16,6 +17,7 @@ pub struct GroupCaches {
     pub ready: ReadyIndex,
     /// Holds the lease registry.
     pub ack: AckPipeline,
+    pub pacing: Pacing,
     /// Tracks the queues whose statistics are outdated.
     pub activity: Arc<Activity>,
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+use crate::broker::ack::relay::AckReport;
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::messages::appended::Appended;
 use crate::broker::ready::assignment::Assignment;
@@ -130,6 +131,9 @@ pub struct Details {
     /// The sender's waiting pops, for the groups in which they have changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<DemandReport>,
+    /// The acks that the sender has received for batches whose size another broker chose.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub acks: Vec<AckReport>,
     /// Whether the sender is stopping, and has announced all its commits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_last: bool,
@@ -308,6 +312,7 @@ fn without_details(word: Notification) -> (Notification, Details) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::ack::relay::{IDS_MAX, REPORTS_PER_MESSAGE};
 
     fn largest_assignment() -> Assignment {
         Assignment(i32::MAX, i64::MAX, Some(Uuid::max().into()))
@@ -321,6 +326,25 @@ mod tests {
         let sent =
             outbox.take(&[largest_assignment(); 300], || vec![DemandReport(i32::MAX, i32::MAX, Some(u16::MAX)); 300]);
         assert_eq!(sent.len() as u64, outbox.last_number.load(Ordering::Relaxed));
+    }
+
+    #[test]
+    fn the_largest_ack_reports_fit_beside_other_hints() {
+        let report = AckReport {
+            lease: Uuid::max(),
+            acked: u32::MAX,
+            age_ms: u32::MAX,
+            ids: vec![u32::MAX; IDS_MAX],
+            is_over: true,
+            is_late: true,
+            has_failed: true,
+        };
+        let outbox = Outbox::new(Uuid::nil());
+        outbox.enqueue_with(
+            Notification::Beat,
+            Details { acks: vec![report; REPORTS_PER_MESSAGE], ..Details::default() },
+        );
+        assert_eq!(outbox.take(&[largest_assignment(); HINTS_ATTACHED_MAX], Vec::new).len(), 1);
     }
 
     #[test]

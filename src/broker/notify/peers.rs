@@ -413,6 +413,7 @@ impl Peers {
     fn apply(&self, from: Uuid, word: Notification, mut details: Details) {
         let (ready, offered) = (&self.inner.memory.ready, std::mem::take(&mut details.offered));
         ready.record_demand(from.into(), &details.waiting);
+        details.acks.iter().for_each(|report| self.inner.memory.pacing.record_relayed(report));
         if details.is_last {
             ready.forget_demand_of(from.into());
         }

@@ -13,8 +13,28 @@ use crate::broker::error::BrokerResult;
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
 /// How long a stopping broker tries to send its remaining notifications.
 const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Reports of acks that fill no notification are sent this often on average, so that they cost no more than heartbeats.
+const RELAY_INTERVAL: Duration = BEAT_EVERY;
+/// After a quiet time, this much of that allowance can be used at once, so that a new worker's batches adapt quickly.
+const RELAY_BURST: Duration = Duration::from_secs(16);
 
 impl Peers {
+    /// Reports acks to the brokers that sized their batches, until `stop`.
+    pub(in crate::broker) async fn run_ack_relay(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        let mut used_until = Instant::now();
+        loop {
+            let now = Instant::now();
+            let earliest = now + used_until.saturating_duration_since(now + RELAY_BURST);
+            let taken = stop.run_until_cancelled(self.inner.memory.pacing.relay().take(earliest)).await;
+            let Some(acks) = taken else { return Ok(()) };
+            let now = Instant::now();
+            used_until = used_until.clamp(now, now + RELAY_BURST) + RELAY_INTERVAL;
+            if self.inner.memory.ready.has_peers() {
+                self.inner.outbox.enqueue_with(Notification::Beat, Details { acks, ..Details::default() });
+            }
+        }
+    }
+
     /// Sends queued notifications until `stop`. One statement runs at a time, and notifications queued meanwhile go
     /// with the next. While other brokers are known, an idle broker sends a heartbeat every second.
     pub async fn run_sender(&self, stop: &CancellationToken) -> BrokerResult<()> {

@@ -11,6 +11,7 @@ mod group_changes;
 mod kills;
 mod notifications;
 mod options;
+mod pacing;
 mod several_brokers;
 mod wakeups;
 
