@@ -1,8 +1,8 @@
 import { setTimeout as sleep } from "node:timers/promises";
-import { inspect } from "node:util";
-import { jsonArray } from "./batcher.js";
+import { Batcher, jsonArray } from "./batcher.js";
+import type { WorkerContext } from "./context.js";
+import { errorText } from "./error-text.js";
 import { DeadLetter, RetryLater, UnavailableError } from "./errors.js";
-import type { Http } from "./http.js";
 import type { Delivery, Lane } from "./lease.js";
 
 /** What became of a job that was not completed. */
@@ -10,52 +10,110 @@ export interface Nack {
   status: "failed" | "retry" | "dlq";
   error?: string;
   delayMs?: number;
+  fallbackDelayMs?: number;
+  /** Whether this job has run. Either value also says that the later jobs of its lane have not. */
+  started?: boolean;
 }
 
-export interface Ack {
+type Code = "retryable" | "already_completed" | "lease_lost" | "rejected";
+export type Verdict = Code | "accepted";
+
+interface Result {
+  error?: string | null;
+  code?: Code;
+}
+
+interface Ack {
   json: string;
   lane: Lane;
+  /** Set if the sender expects a rejection, which then says nothing about the lane. */
+  resolve?: (verdict: Verdict) => void;
 }
 
-export const HAND_BACK: Nack = { status: "retry" };
-const TRANSIENT = /^(pool|ack flush failed)/;
+export const NOT_STARTED: Nack = { status: "retry", started: false };
+export const INTERRUPTED: Nack = { status: "retry" };
 const RETRY_INTERVAL_MS = 500;
-const ERROR_LENGTH_MAX = 2000;
 
-export function nackFor(thrown: unknown): Nack {
+export function nackFor(thrown: unknown, failures: number, retryDelaysMs: readonly number[]): Nack {
   if (thrown instanceof RetryLater) return { status: "retry", delayMs: Math.ceil(thrown.delayMs) };
-  const text = thrown instanceof Error ? `${thrown.name}: ${thrown.message}` : inspect(thrown);
-  // PostgreSQL cannot store NUL or half of a surrogate pair.
-  const error = text.slice(0, ERROR_LENGTH_MAX).replaceAll("\0", "").toWellFormed();
-  return { status: thrown instanceof DeadLetter ? "dlq" : "failed", error };
+  if (thrown instanceof DeadLetter) return { status: "dlq", error: errorText(thrown) };
+  return { status: "failed", error: errorText(thrown), fallbackDelayMs: retryDelaysMs[failures] ?? retryDelaysMs.at(-1) };
 }
 
-export function createAck(lane: Lane, { transactionId, partitionId, leaseId }: Delivery, nack?: Nack): Ack {
-  const outcome = nack ? `,${JSON.stringify({ ...nack, keepLease: true }).slice(1, -1)}` : "";
-  return { lane, json: `{"transactionId":${JSON.stringify(transactionId)},"partitionId":"${partitionId}","leaseId":"${leaseId}"${outcome}}` };
-}
+/** Sends a worker's acks in the background and in order, and repeats those that failed for a transient reason. */
+export class Acks {
+  unconfirmed = 0;
+  readonly #batcher = new Batcher<Ack>((acks) => this.#flush(acks));
 
-/** Sends acks, and repeats those that failed for a transient reason. Marks the lanes of rejected acks as lost. */
-export async function sendAcks(http: Http, group: string, acks: Ack[], totalMs: number, signal: AbortSignal): Promise<void> {
-  const deadline = performance.now() + totalMs;
-  for (;;) {
-    const body = `{"consumerGroup":${JSON.stringify(group)},"acknowledgments":${jsonArray(acks)}}`;
-    const results = await http.send<{ error: string | null }[]>("POST", "/api/v1/ack/batch", body, { totalMs, signal });
+  constructor(private readonly worker: WorkerContext) {}
+
+  /** A rejection marks the lane as lost. */
+  add(lane: Lane, delivery: Delivery, nack?: Nack): void {
+    this.#enqueue({ lane, json: ackJson(delivery, nack) });
+  }
+
+  /** Sends a nack for a job that may be complete, and returns the broker's verdict. That is `retryable` if there was none. */
+  probe(lane: Lane, delivery: Delivery, nack: Nack): Promise<Verdict> {
+    return new Promise((resolve) => this.#enqueue({ lane, json: ackJson(delivery, nack), resolve }));
+  }
+
+  #enqueue(ack: Ack): void {
+    ack.lane.lease.users++;
+    this.unconfirmed++;
+    this.#batcher.add(ack);
+  }
+
+  async #flush(acks: Ack[]): Promise<void> {
+    const deadline = performance.now() + this.worker.settings.leaseSeconds * 1000;
+    try {
+      for (let rest = await this.#send(acks); rest.length > 0; rest = await this.#send(rest)) {
+        if (performance.now() > deadline) throw new UnavailableError("the broker could not store acks, so their jobs will run again");
+        await sleep(RETRY_INTERVAL_MS, undefined, { signal: this.worker.closed });
+      }
+    } catch (error) {
+      this.worker.report(error);
+    }
+    for (const ack of acks) {
+      ack.lane.lease.users--;
+      ack.resolve?.("retryable");
+    }
+    this.unconfirmed -= acks.length;
+    this.worker.wake();
+  }
+
+  /** Returns the acks to send again. */
+  async #send(acks: Ack[]): Promise<Ack[]> {
+    const { http, settings, closed } = this.worker;
+    const body = `{"consumerGroup":${JSON.stringify(settings.group)},"acknowledgments":${jsonArray(acks)}}`;
+    const accepts = (results: unknown) => Array.isArray(results) && results.length === acks.length;
+    const options = { purpose: "work", accepts, totalMs: settings.leaseSeconds * 1000, signal: closed } as const;
+    const results = await http.send<Result[]>("POST", "/api/v1/ack/batch", body, options);
     const again: Ack[] = [];
-    const rejections = new Set<string>();
+    const rejections = new Set<Result["error"]>();
     acks.forEach((ack, index) => {
-      const error = results[index]?.error;
-      if (error && TRANSIENT.test(error)) {
+      const result = results[index] as Result;
+      const verdict = verdictOf(result);
+      if (verdict === "retryable") {
         again.push(ack);
-      } else if (error) {
+      } else if (ack.resolve) {
+        ack.resolve(verdict);
+      } else if (verdict !== "accepted" && verdict !== "already_completed") {
         ack.lane.lost = true;
-        rejections.add(error);
+        rejections.add(result.error);
       }
     });
-    if (rejections.size > 0) http.warn(`acks were rejected, so their jobs may run again: ${[...rejections].slice(0, 3).join("; ")}`);
-    if (again.length === 0) return;
-    if (performance.now() > deadline) throw new UnavailableError("the broker could not store acks, so their jobs will run again");
-    acks = again;
-    await sleep(RETRY_INTERVAL_MS, undefined, { signal });
+    if (rejections.size > 0) http.log.warn(`acks were rejected, so their jobs may run again: ${[...rejections].slice(0, 3).join("; ")}`);
+    return again;
   }
+}
+
+function ackJson({ transactionId, partitionId, leaseId }: Delivery, nack?: Nack): string {
+  const outcome = nack ? `,${JSON.stringify({ ...nack, keepLease: true }).slice(1, -1)}` : "";
+  return `{"transactionId":${JSON.stringify(transactionId)},"partitionId":"${partitionId}","leaseId":"${leaseId}"${outcome}}`;
+}
+
+function verdictOf({ error, code }: Result): Verdict {
+  if (!error) return "accepted";
+  // During a rolling upgrade, an ack can reach a broker that sends no code.
+  return code ?? (/^(pool|ack flush failed)/.test(error) ? "retryable" : "rejected");
 }

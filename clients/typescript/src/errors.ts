@@ -35,8 +35,9 @@ export class UnavailableError extends RegentError {
     message: string,
     readonly status?: number,
     readonly retryAfterMs = 0,
+    options?: { cause?: unknown },
   ) {
-    super(message);
+    super(message, options);
   }
 }
 
@@ -70,7 +71,12 @@ export class TransactionError extends RegentError {
   }
 }
 
-/** The reason of an aborted `job.signal`. */
+/** The reason of `job.signal` when a handler has exceeded `timeoutSeconds`. */
+export class JobTimeoutError extends RegentError {
+  override name = "JobTimeoutError";
+}
+
+/** The reason of `job.signal` when the lease is lost or the shutdown deadline has passed. */
 export class LeaseLostError extends RegentError {
   override name = "LeaseLostError";
 }

@@ -1,7 +1,12 @@
+import { unescape } from "node:querystring";
 import { setTimeout as sleep } from "node:timers/promises";
-import { AuthError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
+import { errorText } from "./error-text.js";
+import { AuthError, UnavailableError } from "./errors.js";
+import type { Log } from "./log.js";
+import { readResponse, type Expectation } from "./responses.js";
+import { fetchTransport, privateTransport, type Reply, type Transport } from "./transport.js";
 
-export interface ClientOptions {
+export interface HttpOptions {
   /** The broker, or several brokers of one database to fail over between. Default: `REGENT_URL`, or `http://127.0.0.1:6632`. */
   url?: string | readonly string[];
   /** A bearer token, or a function that is called for each request. Default: `REGENT_TOKEN`. */
@@ -10,18 +15,28 @@ export interface ClientOptions {
   headers?: Record<string, string>;
   /** How long a request is retried. Default: 30 seconds. */
   timeoutMs?: number;
-  /** Receives failed jobs, lost leases and retried requests. Default: `console`. */
-  logger?: { warn(message: string): void };
+  /** The certificate authorities to trust instead of the public ones, in PEM format. */
+  ca?: string | Uint8Array;
 }
 
-interface Limits {
+interface SendOptions extends Expectation {
   /** How long to retry. */
   totalMs?: number;
   attemptMs?: number;
   signal?: AbortSignal;
-  /** If false, the request is repeated only after a 429, which guarantees that it changed nothing. */
+  /** If false, the request is repeated only if it is known to have changed nothing. */
   idempotent?: boolean;
 }
+
+interface Broker {
+  /** It has no credentials, so it can be logged. */
+  url: string;
+  authorization?: string;
+  transport: Transport;
+}
+
+/** The token function has no valid token at present, so the request changed nothing. */
+class TokenError extends UnavailableError {}
 
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
@@ -29,76 +44,115 @@ const BACKOFF_MAX_MS = 2000;
 /** Sends requests, with retries and failover. */
 export class Http {
   readonly timeoutMs: number;
-  readonly #options: ClientOptions;
-  readonly #urls: string[];
-  #current = 0;
+  readonly #options: HttpOptions;
+  readonly #brokers: Broker[];
+  /** Without its database, a broker fails other requests but spools pushes. Those keep their order only within one spool. */
+  readonly #current = { push: 0, work: 0, other: 0 };
+  #hasSucceeded = false;
 
-  constructor(options: ClientOptions) {
+  constructor(
+    options: HttpOptions,
+    readonly log: Log,
+  ) {
     this.#options = options;
     this.timeoutMs = options.timeoutMs ?? 30_000;
-    this.#urls = [options.url ?? (process.env.REGENT_URL || "http://127.0.0.1:6632")].flat().map((url) => url.replace(/\/+$/, ""));
-    if (this.#urls.length === 0 || !this.#urls.every((url) => /^https?:\/\//.test(url) && URL.canParse(url))) {
+    const urls = [options.url ?? (process.env.REGENT_URL || "http://127.0.0.1:6632")].flat();
+    if (urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url) && URL.canParse(url))) {
       throw new TypeError("url must be an http:// or https:// address");
     }
     if (!(this.timeoutMs > 0 && this.timeoutMs < 2 ** 31)) throw new RangeError("timeoutMs must be positive, and at most 24 days");
-  }
-
-  warn(message: string): void {
-    (this.#options.logger ?? console).warn(`regent: ${message}`);
+    const secure = options.ca ? privateTransport(options.ca) : fetchTransport;
+    this.#brokers = urls.map((url) => brokerAt(new URL(url), secure));
   }
 
   /** Returns the parsed response, or undefined if it has no body. */
-  async send<R>(method: string, path: string, body?: string, limits: Limits = {}): Promise<R> {
-    const { totalMs = this.timeoutMs, idempotent = true, attemptMs = idempotent ? totalMs / 2 : totalMs, signal } = limits;
+  async send<R>(method: string, path: string, body?: string, options: SendOptions = {}): Promise<R> {
+    const { totalMs = this.timeoutMs, idempotent = true, attemptMs = idempotent ? totalMs / 2 : totalMs } = options;
+    const { purpose = "other", signal } = options;
     const deadline = performance.now() + totalMs;
+    let refusedAt: number | undefined;
     for (let failures = 0; ; failures++) {
-      const broker = this.#current;
+      const index = this.#current[purpose];
+      const broker = this.#brokers[index] as Broker;
+      const request = `${method} ${broker.url}${path.replace(/\?.*/, "")}`;
       try {
-        return (await this.#attempt(method, `${this.#urls[broker] ?? ""}${path}`, body, attemptMs, signal)) as R;
-      } catch (error) {
+        const reply = await withTimeout(attemptMs, signal, (attempt) => this.#attempt(request, broker, method, path, body, attempt));
+        const response = readResponse(request, reply, options);
+        this.#hasSucceeded = true;
+        return response as R;
+      } catch (thrown) {
+        signal?.throwIfAborted();
+        const awaitsToken = purpose === "work" && this.#isStaleToken(thrown);
+        if (awaitsToken && performance.now() - (refusedAt ??= performance.now()) > this.timeoutMs) throw thrown;
+        const error = awaitsToken ? new TokenError(thrown.message, thrown.status) : thrown;
         if (!(error instanceof UnavailableError)) throw error;
-        if (error.status !== 429) this.#current = (broker + 1) % this.#urls.length;
+        const changedNothing = error.status === 429 || error instanceof TokenError;
+        if (!changedNothing) this.#current[purpose] = (index + 1) % this.#brokers.length;
         const delay = error.retryAfterMs + Math.min(BACKOFF_MIN_MS * 2 ** failures, BACKOFF_MAX_MS) * (0.5 + Math.random() / 2);
-        if (!(idempotent || error.status === 429) || performance.now() + delay > deadline) throw error;
-        if (failures % 30 === 0) this.warn(`${error.message}; retrying`);
+        if (!(idempotent || changedNothing) || performance.now() + delay > deadline) throw error;
+        if (failures % 30 === 0) this.log.warn(`${error.message}; retrying`);
         await sleep(delay, undefined, { signal });
       }
     }
   }
 
-  async #attempt(method: string, url: string, body: string | undefined, timeoutMs: number, signal?: AbortSignal): Promise<unknown> {
-    const { token = process.env.REGENT_TOKEN } = this.#options;
-    const headers = new Headers(this.#options.headers);
-    if (body !== undefined) headers.set("content-type", "application/json");
-    if (token) headers.set("authorization", `Bearer ${typeof token === "string" ? token : await token()}`);
-    const request = `${method} ${url.replace(/\?.*/, "")}`;
+  /** A token function that has worked before may soon replace an expired token. */
+  #isStaleToken(error: unknown): error is AuthError {
+    return error instanceof AuthError && error.status === 401 && this.#hasSucceeded && typeof this.#options.token === "function";
+  }
 
-    // AbortSignal.any would leak memory in Node.js 20, because `signal` lives as long as its worker.
-    signal?.throwIfAborted();
-    const attempt = new AbortController();
-    const abort = () => attempt.abort(new Error(`no response within ${Math.round(timeoutMs)} ms`));
-    const timer = setTimeout(abort, timeoutMs);
-    signal?.addEventListener("abort", abort);
-    let response: Response, text: string;
+  async #attempt(
+    request: string,
+    broker: Broker,
+    method: string,
+    path: string,
+    body: string | undefined,
+    signal: AbortSignal,
+  ): Promise<Reply> {
+    const headers = new Headers(this.#options.headers);
+    const token = await this.#token(signal);
+    const authorization = token ? `Bearer ${token}`.trim() : broker.authorization;
+    // The error of `headers.set` would quote the token.
+    if (authorization && /[^ -~]/.test(authorization)) throw new TypeError("the token has a character that is not allowed in a header");
+    if (authorization) headers.set("authorization", authorization);
+    if (body !== undefined) headers.set("content-type", "application/json");
     try {
-      response = await fetch(url, { method, headers, body, signal: attempt.signal, redirect: "manual" });
-      text = await response.text();
+      return await broker.transport(broker.url + path, { method, headers, body, signal });
     } catch (error) {
-      signal?.throwIfAborted();
-      throw new UnavailableError(`${request}: ${String(error instanceof Error ? (error.cause ?? error) : error)}`);
-    } finally {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", abort);
+      throw new UnavailableError(`${request}: ${errorText((error as Error).cause ?? error)}`);
     }
-    if (!response.ok) throw errorFor(response, `${request}: HTTP ${response.status}: ${text.slice(0, 1000)}`);
-    if (text === "") return undefined;
-    return response.headers.get("content-type")?.startsWith("application/json") ? JSON.parse(text) : text;
+  }
+
+  async #token(signal: AbortSignal): Promise<string | undefined> {
+    const { token = process.env.REGENT_TOKEN } = this.#options;
+    if (typeof token !== "function") return token;
+    try {
+      return await Promise.race([token(), new Promise<never>((_, reject) => (signal.onabort = () => reject(signal.reason as Error)))]);
+    } catch (cause) {
+      throw new TokenError(`the token function failed: ${errorText(cause)}`, undefined, 0, { cause });
+    }
   }
 }
 
-function errorFor({ status, headers }: Response, message: string): Error {
-  if (status === 401 || status === 403) return new AuthError(message, status);
-  if (status === 413) return new TooLargeError(message, status);
-  if (status < 500 && status !== 408 && status !== 429) return new RequestError(message, status);
-  return new UnavailableError(message, status, 1000 * (Number(headers.get("retry-after")) || 0));
+function brokerAt({ protocol, origin, pathname, username, password }: URL, secure: Transport): Broker {
+  return {
+    url: origin + pathname.replace(/\/+$/, ""),
+    authorization: username || password ? `Basic ${Buffer.from(unescape(`${username}:${password}`)).toString("base64")}` : undefined,
+    transport: protocol === "https:" ? secure : fetchTransport,
+  };
+}
+
+/** AbortSignal.any would leak memory in Node.js 20, because `signal` lives as long as its worker. */
+async function withTimeout<R>(timeoutMs: number, signal: AbortSignal | undefined, run: (signal: AbortSignal) => Promise<R>): Promise<R> {
+  signal?.throwIfAborted();
+  const attempt = new AbortController();
+  const abort = () => attempt.abort(new Error(`no response within ${Math.round(timeoutMs)} ms`));
+  const timer = setTimeout(abort, timeoutMs);
+  signal?.addEventListener("abort", abort);
+  try {
+    return await run(attempt.signal);
+  } finally {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", abort);
+  }
 }

@@ -1,8 +1,9 @@
 export { Regent } from "./client.js";
-export type { Duration, PushOptions, Queue, QueueOptions, ScheduleOptions } from "./client.js";
+export type { ClientOptions } from "./client.js";
+export type { Connection } from "./connection.js";
 export * from "./errors.js";
-export type { ClientOptions } from "./http.js";
-export type { Job } from "./job.js";
+export type { BatchJob, Job } from "./job.js";
 export type { Message, MessageOptions, PushResult } from "./message.js";
-export type { Connection } from "./sql.js";
-export type { WorkOptions } from "./worker.js";
+export type { Duration, PushOptions, Queue, QueueOptions, ScheduleOptions } from "./queue.js";
+export type { Around, BatchOptions, WorkOptions } from "./work-options.js";
+export type { WorkerDefinition } from "./workers.js";

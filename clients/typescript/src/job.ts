@@ -1,18 +1,26 @@
-import { LeaseLostError, TransactionError } from "./errors.js";
+import { executorFor, type Connection } from "./connection.js";
+import { RegentError, TransactionError } from "./errors.js";
 import type { Http } from "./http.js";
-import type { Delivery } from "./lease.js";
+import { encode } from "./json.js";
+import type { Delivery, Lane } from "./lease.js";
 import type { Message } from "./message.js";
-import { ackInTransaction, type Connection } from "./sql.js";
+import { hasField } from "./responses.js";
+import { ackInTransaction } from "./sql.js";
+import { timersFor } from "./timers.js";
 
 export interface Job<T = unknown> {
   readonly data: T;
+  /** The id that the producer gave, also after a replay. */
   readonly id: string;
+  readonly queue: string;
   readonly partition: string;
   readonly headers: Readonly<Record<string, string>>;
-  /** The broker's count of deliveries, from 1. It can include deliveries in which the job did not start. */
+  /** The number of this run, from 1. It omits deliveries in which the job is known not to have started. */
   readonly attempt: number;
+  /** How often the job has failed. This is its last try if the number equals the queue's `retryLimit`. */
+  readonly failures: number;
   readonly createdAt: Date;
-  /** Aborted when the lease is lost or the shutdown deadline passes. Another worker may then run the job. */
+  /** Aborted at the time limit, when the lease is lost, or when the shutdown deadline passes. Another worker may then run the job. */
   readonly signal: AbortSignal;
   /** Completes the job in your SQL transaction. Call it last, and commit before the handler returns. */
   ack(connection: Connection): Promise<void>;
@@ -20,64 +28,117 @@ export interface Job<T = unknown> {
   ackAndPush(...messages: Message[]): Promise<void>;
 }
 
-export class RunningJob<T> implements Job<T> {
-  data: T;
+export interface BatchJob<T = unknown> extends Job<T> {
+  /** Treats this job as if it alone had thrown the error. On an ordered queue, the later jobs of its partition run again too. */
+  fail(error: unknown): void;
+}
+
+export class RunningJob implements BatchJob {
+  data: unknown;
   readonly id: string;
   readonly partition: string;
   readonly headers: Record<string, string>;
   readonly attempt: number;
-  /** How far the handler has got in acknowledging the job by itself. */
-  ownAck: "none" | "tried" | "done" = "none";
+  readonly failures: number;
+  /** How far the handler has got in acknowledging the job by itself. A `staged` ack may have been rolled back since. */
+  ownAck: "none" | "tried" | "staged" | "committed" = "none";
+  /** The error of the latest `ack`, which has aborted the handler's transaction. */
+  ackError: unknown;
+  failure: { error: unknown } | undefined;
+  /** Whether the job lost its lease or missed the shutdown deadline. */
+  interrupted = false;
   readonly #http: Http;
-  readonly #delivery: Delivery;
+  readonly #lane: Lane;
   // Creating a signal costs more than running an empty job, so it waits for its first use.
   #controller: AbortController | undefined;
+  #abandoned: Error | undefined;
 
-  constructor(http: Http, delivery: Delivery) {
+  constructor(
+    http: Http,
+    readonly queue: string,
+    lane: Lane,
+    /** The job's position in its lane. */
+    readonly index: number,
+  ) {
     this.#http = http;
-    this.#delivery = delivery;
-    this.data = delivery.data as T;
-    this.id = delivery.transactionId;
-    this.partition = delivery.partition;
+    this.#lane = lane;
+    const { delivery } = this;
+    this.data = delivery.data;
     this.headers = delivery.headers ?? {};
-    this.attempt = delivery.deliveryAttempt;
+    this.id = this.headers["queen-original-transaction-id"] ?? delivery.transactionId;
+    this.partition = delivery.partition;
+    this.attempt = delivery.attempt ?? delivery.deliveryAttempt;
+    this.failures = delivery.failures ?? delivery.deliveryAttempt - 1;
+  }
+
+  get lane(): Lane {
+    return this.#lane;
   }
 
   get delivery(): Delivery {
-    return this.#delivery;
+    return this.#lane.deliveries[this.index] as Delivery;
   }
 
   get createdAt(): Date {
-    return new Date(this.#delivery.createdAt);
+    return new Date(this.delivery.createdAt);
   }
 
   get signal(): AbortSignal {
     return (this.#controller ??= new AbortController()).signal;
   }
 
-  get interrupted(): boolean {
-    return this.#controller?.signal.aborted ?? false;
+  /** Whether this job or an earlier one of its lane has been marked as failed. */
+  get blocked(): boolean {
+    return this.index >= (this.#lane.firstFailed ?? Infinity);
   }
 
-  abort(reason: string): void {
+  interrupt(reason: Error): void {
     if (this.signal.aborted) return;
-    this.#http.warn(`job ${this.id} was interrupted: ${reason}`);
-    this.#controller?.abort(new LeaseLostError(reason));
+    this.interrupted = true;
+    this.#controller?.abort(reason);
+  }
+
+  /** The worker no longer waits for the handler, which must therefore not complete the job. */
+  abandon(reason: Error): void {
+    this.#abandoned = reason;
+    (this.#controller ??= new AbortController()).abort(reason);
+  }
+
+  fail(error: unknown): void {
+    if (this.#abandoned) return;
+    this.failure ??= { error };
+    this.#lane.firstFailed = Math.min(this.index, this.#lane.firstFailed ?? Infinity);
   }
 
   async ack(connection: Connection): Promise<void> {
-    this.ownAck = "tried";
-    await ackInTransaction(connection, this.#delivery);
-    this.ownAck = "done";
+    const execute = executorFor(connection);
+    this.#beginOwnAck("staged");
+    try {
+      await ackInTransaction(execute, this.delivery);
+      this.ackError = undefined;
+    } catch (error) {
+      this.ackError = error;
+      throw error;
+    }
+    if (this.#abandoned) throw this.#abandoned;
   }
 
   async ackAndPush(...messages: Message[]): Promise<void> {
-    const { transactionId, partitionId, leaseId, consumerGroup } = this.#delivery;
+    const { transactionId, partitionId, leaseId, consumerGroup } = this.delivery;
     const ack = { type: "ack", transactionId, partitionId, leaseId, consumerGroup };
-    const body = JSON.stringify({ operations: [ack, ...messages.map((message) => ({ type: "push", ...message }))] });
-    this.ownAck = "tried";
-    const result = await this.#http.send<{ success: boolean; error: string; reason: string }>("POST", "/api/v1/transaction", body);
+    const pushes = messages.filter((message) => !message.key).map((message) => ({ type: "push", ...message }));
+    const body = encode({ operations: [ack, ...pushes], timers: pushes.length < messages.length ? timersFor(messages) : undefined });
+    this.#beginOwnAck("tried");
+    type Result = { success: boolean; error: string; reason: string };
+    const result = await this.#http.send<Result>("POST", "/api/v1/transaction", body, { accepts: hasField("success") });
     if (!result.success) throw new TransactionError(result.error, result.reason);
-    this.ownAck = "done";
+    this.ownAck = "committed";
+  }
+
+  #beginOwnAck(state: "tried" | "staged"): void {
+    if (this.#abandoned) throw this.#abandoned;
+    if (this.blocked)
+      throw new RegentError(`job ${this.id} cannot be acknowledged, because it or an earlier job of its partition has failed`);
+    if (this.ownAck === "none" || this.ownAck === "tried") this.ownAck = state;
   }
 }

@@ -9,52 +9,85 @@ export interface Delivery {
   createdAt: string;
   headers?: Record<string, string>;
   data: unknown;
+  // A broker before 0.6.0 omits the rest. A worker can meet one during a rolling upgrade.
+  offset?: number;
+  attempt?: number;
+  failures?: number;
+  skipped?: number;
 }
 
 /** Jobs that run one after another: a partition's part of a pop, or a single job of an unordered queue. */
 export interface Lane {
+  /** Lanes with the same key must not run at the same time. */
+  readonly key: string;
   readonly lease: Lease;
   readonly deliveries: [Delivery, ...Delivery[]];
   /** The worker no longer holds these jobs, although the lease may continue for other lanes. */
   lost: boolean;
+  /** The first job for which a batch handler has called `fail`. */
+  firstFailed?: number;
 }
 
-const UNORDERED_LEASE = /^.{14}7[89a-f].{12}0{8}$/;
+/** Even if renewals take very long, jobs get this much time to start between two of them. */
+const RENEWAL_GAP_MS = 100;
 
 /** The lease of one pop. Times are those of `performance.now()`. */
 export class Lease {
-  readonly ordered: boolean;
-  readonly receivedAt = performance.now();
   expiresAt: number;
-  renewing = false;
+  renewAt: number;
   /** The number of unfinished lanes and unconfirmed acks. The lease is renewed until none is left. */
   users = 0;
+  /** Actions that are needed only if the lease outlives the lane that added them. */
+  readonly beforeRenewal: (() => void)[] = [];
 
   constructor(
     readonly id: string,
-    durationMs: number,
+    readonly ordered: boolean,
+    readonly durationMs: number,
+    readonly receivedAt = performance.now(),
   ) {
-    // The id is right even if the kind of the queue changes while the worker runs.
-    this.ordered = !UNORDERED_LEASE.test(id);
-    this.expiresAt = this.receivedAt + durationMs;
+    this.expiresAt = receivedAt + durationMs;
+    this.renewAt = receivedAt + durationMs / 3;
+  }
+
+  /** Records a renewal. A lease that has ended stays so, because its handlers have been interrupted. */
+  extend(sentAt: number, now: number): void {
+    if (this.expiresAt === -Infinity) return;
+    this.expiresAt = sentAt + this.durationMs;
+    this.renewAt = Math.max(sentAt + this.durationMs / 3, now + RENEWAL_GAP_MS);
+  }
+
+  end(): void {
+    this.expiresAt = -Infinity;
   }
 
   split(deliveries: Delivery[]): Lane[] {
     const lanes: Lane[] = [];
     const partitions = new Map<string, Lane>();
     for (const delivery of deliveries) {
-      const known = this.ordered ? partitions.get(delivery.partitionId) : undefined;
+      const { partitionId, offset, transactionId } = delivery;
+      const known = this.ordered ? partitions.get(partitionId) : undefined;
       if (known) {
         known.deliveries.push(delivery);
         continue;
       }
-      const lane: Lane = { lease: this, deliveries: [delivery], lost: false };
+      const key = this.ordered ? partitionId : `${partitionId}/${offset ?? transactionId}`;
+      const lane: Lane = { key, lease: this, deliveries: [delivery], lost: false };
       lanes.push(lane);
-      if (this.ordered) partitions.set(delivery.partitionId, lane);
+      if (this.ordered) partitions.set(partitionId, lane);
     }
     this.users += lanes.length;
     return lanes;
   }
+}
+
+/** A batch handler gets the jobs of such a lane one at a time, so that one bad job cannot use up the retries of others. */
+export function isRetry(lane: Lane): boolean {
+  return Boolean(lane.deliveries[0].failures);
+}
+
+export function isLost(lane: Lane, now: number): boolean {
+  return lane.lost || now > lane.lease.expiresAt;
 }
 
 /** Whether an ack could be applied to the wrong message. Ids can repeat outside the deduplication window. */

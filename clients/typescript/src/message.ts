@@ -1,4 +1,5 @@
 import { randomUUID } from "node:crypto";
+import { types } from "node:util";
 
 export interface MessageOptions {
   /** On an ordered queue, the messages of one partition run one after another. */
@@ -7,6 +8,10 @@ export interface MessageOptions {
   id?: string;
   headers?: Record<string, string>;
   delayMs?: number;
+  /** Delays the job until this time, instead of by `delayMs`. */
+  runAt?: Date;
+  /** Names a delayed job within its queue. Until it is due, a push with the same key replaces it, and `queue.cancel` removes it. */
+  key?: string;
 }
 
 /** A message that is ready to be pushed. Create it with `queue.message`. */
@@ -17,6 +22,9 @@ export interface Message<T = unknown> {
   readonly partition?: string;
   readonly headers?: Record<string, string>;
   readonly delayMs?: number;
+  /** `runAt` in ISO 8601. */
+  readonly deliverAt?: string;
+  readonly key?: string;
 }
 
 export interface PushResult {
@@ -25,11 +33,39 @@ export interface PushResult {
   status: "queued" | "duplicate" | "buffered" | "staged";
 }
 
-export function createMessage<T>(queue: string, payload: T, { id, partition, headers, delayMs }: MessageOptions): Message<T> {
+export const MESSAGE_OPTIONS = ["partition", "id", "headers", "delayMs", "runAt", "key"] satisfies (keyof MessageOptions)[];
+
+export function createMessage<T>(queue: string, payload: T, options: MessageOptions, commonHeaders?: Record<string, string>): Message<T> {
+  const { id, partition, delayMs, runAt, key } = options;
+  checkPayload(payload);
+  checkTiming(options);
+  return {
+    queue,
+    transactionId: id || uuidV7(),
+    payload,
+    partition,
+    headers: commonHeaders ? { ...commonHeaders, ...options.headers } : options.headers,
+    delayMs: delayMs && delayMs > 0 ? delayMs : undefined,
+    ...(runAt && { deliverAt: runAt.toISOString() }),
+    ...(key && { key }),
+  };
+}
+
+export function checkPayload(payload: unknown): void {
   if (payload === undefined) throw new TypeError("data must be a JSON value, not undefined");
-  // JSON would turn NaN into null, and the message would not wait.
-  if (delayMs !== undefined && !Number.isFinite(delayMs)) throw new RangeError(`delayMs must be a number, not ${delayMs}`);
-  return { queue, transactionId: id || uuidV7(), payload, partition, headers, delayMs: delayMs && delayMs > 0 ? delayMs : undefined };
+}
+
+export function checkKey(key: unknown): void {
+  if (typeof key !== "string" || key === "") throw new TypeError("key must be a string that is not empty");
+}
+
+function checkTiming({ delayMs, runAt, key }: MessageOptions): void {
+  if (delayMs != null && !Number.isFinite(delayMs)) throw new RangeError(`delayMs must be a number, not ${delayMs}`);
+  if (runAt != null && !(types.isDate(runAt) && Number.isFinite(runAt.getTime()))) throw new TypeError("runAt must be a valid Date");
+  if (runAt != null && delayMs != null) throw new TypeError("pass either runAt or delayMs, not both");
+  if (key == null) return;
+  checkKey(key);
+  if (runAt == null && delayMs == null) throw new TypeError("key needs runAt or delayMs, because only a later job can be replaced");
 }
 
 let prefix = { time: 0, text: "" };

@@ -1,6 +1,7 @@
 import { Batcher, jsonArray } from "./batcher.js";
 import { PushError, RequestError, UnavailableError, type PushFailure } from "./errors.js";
 import type { Http } from "./http.js";
+import { encode } from "./json.js";
 import type { Message, PushResult } from "./message.js";
 
 /** One call of `push` or `pushMany`. Its messages always travel in one request. */
@@ -25,7 +26,7 @@ export class Producer {
   constructor(private readonly http: Http) {}
 
   push(queue: string, messages: Message[]): Promise<PushResult[]> {
-    const json = JSON.stringify(messages).slice(1, -1);
+    const json = encode(messages).slice(1, -1);
     const deadline = performance.now() + this.http.timeoutMs;
     const batcher = this.#batchers.get(queue) ?? this.#open(queue);
     return new Promise((resolve, reject) => batcher.add({ json, count: messages.length, deadline, resolve, reject }));
@@ -42,7 +43,8 @@ export class Producer {
 
   async #send(calls: Call[], waiting: Call[]): Promise<void> {
     try {
-      const rows = await this.http.send<Row[]>("POST", "/api/v1/push", `{"items":${jsonArray(calls)}}`);
+      const body = `{"items":${jsonArray(calls)}}`;
+      const rows = await this.http.send<Row[]>("POST", "/api/v1/push", body, { purpose: "push", accepts: Array.isArray });
       let next = 0;
       for (const call of calls) settle(call, rows.slice(next, (next += call.count)));
     } catch (error) {

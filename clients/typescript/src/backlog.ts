@@ -1,0 +1,72 @@
+import { isLost, isRetry, type Lane } from "./lease.js";
+import type { BatchLimits } from "./work-options.js";
+
+/** Jobs that have waited this long for a slot are handed back to other workers. */
+export const WAIT_MAX_MS = 1000;
+
+/** The lanes that a worker has popped, and the order in which they start. */
+export class Backlog {
+  /** The number of jobs that wait only for a slot, or for their batch to fill. */
+  jobs = 0;
+  /** Starts a batch although it is not full, because no more jobs will join it. */
+  flush = false;
+  #ready: Lane[] = [];
+  /** The keys of the ready and the running lanes. */
+  readonly #busy = new Set<string>();
+  /** Lanes that were delivered while an earlier handler with their key still runs, as after a lost lease. */
+  #held: Lane[] = [];
+
+  constructor(private readonly batch?: BatchLimits) {}
+
+  get isEmpty(): boolean {
+    return this.#busy.size === 0;
+  }
+
+  /** When `take` will return lanes, unless more are added. */
+  get dueAt(): number {
+    const [first] = this.#ready;
+    if (!first) return Infinity;
+    return !this.batch || this.flush || isRetry(first) || this.jobs >= this.batch.size ? 0 : first.lease.receivedAt + this.batch.waitMs;
+  }
+
+  add(lane: Lane): void {
+    if (this.#busy.has(lane.key)) return void this.#held.push(lane);
+    this.#busy.add(lane.key);
+    if (this.batch && isRetry(lane)) this.#ready.unshift(lane);
+    else this.#ready.push(lane);
+    this.jobs += lane.deliveries.length;
+  }
+
+  /** The next lane, or the lanes of the next batch. Pass each to `finish` afterwards. */
+  take(now: number): Lane[] {
+    const [first] = this.#ready;
+    if (!first || now < this.dueAt) return [];
+    let room = this.batch && !isRetry(first) ? this.batch.size : 0;
+    const end = this.#ready.findIndex((lane, index) => (room -= lane.deliveries.length) < 0 && index > 0);
+    const lanes = this.#ready.splice(0, end < 0 ? Infinity : end);
+    for (const lane of lanes) this.jobs -= lane.deliveries.length;
+    return lanes;
+  }
+
+  finish(lane: Lane): void {
+    lane.lease.users--;
+    this.#busy.delete(lane.key);
+    const index = this.#held.findIndex((held) => held.key === lane.key);
+    if (index >= 0) this.add(this.#held.splice(index, 1)[0] as Lane);
+  }
+
+  /** Removes and returns the lanes that are lost or have waited too long for a slot. At the time `Infinity`, those are all. */
+  evict(now: number): Lane[] {
+    const isStale = (lane: Lane) => isLost(lane, now) || now - lane.lease.receivedAt > WAIT_MAX_MS + (this.batch?.waitMs ?? 0);
+    const lost = this.#held.filter((lane) => isLost(lane, now));
+    const stale = this.#ready.filter(isStale);
+    this.#held = this.#held.filter((lane) => !isLost(lane, now));
+    this.#ready = this.#ready.filter((lane) => !isStale(lane));
+    for (const lane of lost) lane.lease.users--;
+    for (const lane of stale) {
+      this.jobs -= lane.deliveries.length;
+      this.finish(lane);
+    }
+    return [...stale, ...lost];
+  }
+}

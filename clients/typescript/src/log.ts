@@ -1,0 +1,34 @@
+export interface Logger {
+  warn(message: string): void;
+}
+
+/** A payload that is passed in place of the options can have any number of different names. */
+const DISTINCT_WARNINGS_MAX = 1000;
+
+export class Log {
+  readonly #seen = new Set<string>();
+
+  constructor(private readonly logger: Logger) {}
+
+  warn(message: string): void {
+    try {
+      this.logger.warn(`regent: ${message}`);
+    } catch {
+      // A broken logger must not keep a job from being acknowledged.
+      console.warn(`regent: ${message}`);
+    }
+  }
+
+  warnOnce(message: string): void {
+    if (this.#seen.has(message) || this.#seen.size >= DISTINCT_WARNINGS_MAX) return;
+    this.#seen.add(message);
+    this.warn(message);
+  }
+
+  unknownOptions(call: string, options: object, known: readonly string[]): void {
+    if (typeof options !== "object") return this.warnOnce(`${call} ignores its options, because they are not an object`);
+    for (const name of Object.keys(options)) {
+      if (!known.includes(name)) this.warnOnce(`${call} ignores the unknown option "${name}"; it accepts ${known.join(", ")}`);
+    }
+  }
+}

@@ -1,0 +1,83 @@
+import { inspect } from "node:util";
+import { INTERRUPTED, nackFor, NOT_STARTED, type Acks, type Nack, type Verdict } from "./acks.js";
+import type { WorkerContext } from "./context.js";
+import { RegentError } from "./errors.js";
+import type { RunningJob } from "./job.js";
+import { isRetry, type Lane } from "./lease.js";
+
+/** Turns the end of a handler into acks. On an ordered queue, an ack also completes the earlier jobs of its lane. */
+export class Outcomes {
+  /** The jobs of a batch can share a failure, which is logged once. */
+  #logged: object | undefined;
+
+  constructor(
+    private readonly worker: WorkerContext,
+    private readonly acks: Acks,
+  ) {}
+
+  /** Acknowledges the consecutive jobs of a lane that one call of the handler had. Returns whether the lane can go on. */
+  async settle(lane: Lane, jobs: RunningJob[]): Promise<boolean> {
+    // An interrupted handler may have returned early, so its job is not complete.
+    const unfinished = jobs.find((job) => job.failure ?? job.interrupted);
+    const finished = unfinished ? jobs.slice(0, jobs.indexOf(unfinished)) : jobs;
+    const covered = finished.findLastIndex((job) => job.ownAck === "staged" || job.ownAck === "committed") + 1;
+    const last = finished[covered - 1];
+    if (last?.ownAck === "staged" && !(await this.#confirm(last, finished.slice(0, covered)))) return false;
+    for (const job of finished.slice(covered)) this.acks.add(lane, job.delivery);
+    if (unfinished) this.#release(unfinished, jobs);
+    return !unfinished;
+  }
+
+  #release(job: RunningJob, jobs: RunningJob[]): void {
+    const { lane, failure, interrupted } = job;
+    // The broker may hold the lease a moment longer. An ack would then keep the loss from counting towards maxDeliveries.
+    if (interrupted && performance.now() > lane.lease.expiresAt) return;
+    const nack = interrupted ? INTERRUPTED : this.#nack(job, failure?.error);
+    if (nack.error && failure !== this.#logged) this.#warn(job, inspect(failure?.error));
+    this.#logged = failure;
+    this.acks.add(lane, job.delivery, { ...nack, started: this.#started(job) });
+    // A nack releases the rest of the lane, unless it is rejected because the handler's own ack has committed.
+    for (const { index, ownAck } of jobs) {
+      const next = lane.deliveries[index + 1];
+      if (next && index >= job.index && ownAck !== "none") void this.acks.probe(lane, next, NOT_STARTED);
+    }
+  }
+
+  /** Only the broker knows whether an ack from SQL has committed. If it has not, the next job's ack would complete these jobs. */
+  async #confirm(last: RunningJob, jobs: RunningJob[]): Promise<boolean> {
+    const { lane } = last;
+    const next = lane.deliveries[last.index + 1];
+    if (!next && !last.ackError) {
+      // This saves a request. A job that was rolled back returns when its lease expires, unless other jobs keep that alive.
+      lane.lease.beforeRenewal.push(() => void this.#failUncommitted(last, jobs));
+      return true;
+    }
+    const verdicts = await this.#failUncommitted(last, jobs);
+    if (verdicts.every((verdict) => verdict === "already_completed")) return true;
+    // If the broker cannot tell, the next pop shows where the partition stands.
+    if (next && verdicts.includes("rejected")) void this.acks.probe(lane, next, NOT_STARTED);
+    return false;
+  }
+
+  async #failUncommitted(last: RunningJob, jobs: RunningJob[]): Promise<Verdict[]> {
+    const error = new RegentError("the transaction that called job.ack did not commit", { cause: last.ackError });
+    const probe = (job: RunningJob) => this.acks.probe(job.lane, job.delivery, { ...this.#nack(job, error), started: this.#started(job) });
+    const verdicts = await Promise.all(jobs.map(probe));
+    const failed = jobs[verdicts.indexOf("accepted")];
+    if (failed) this.#warn(failed, error.message);
+    return verdicts;
+  }
+
+  #nack(job: RunningJob, error: unknown): Nack {
+    return nackFor(error, job.failures, this.worker.settings.retryDelaysMs);
+  }
+
+  /** A batch has also started the later jobs of an ordered lane. */
+  #started({ lane }: RunningJob): true | undefined {
+    return this.worker.settings.batch && lane.lease.ordered && !isRetry(lane) ? undefined : true;
+  }
+
+  #warn(job: RunningJob, reason: string): void {
+    this.worker.http.log.warn(`job ${job.id} of queue ${job.queue} failed: ${reason}`);
+  }
+}

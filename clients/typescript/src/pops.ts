@@ -1,0 +1,70 @@
+import type { WorkerContext } from "./context.js";
+import { RegentError, RequestError } from "./errors.js";
+import { Lease, type Delivery } from "./lease.js";
+import { field } from "./responses.js";
+
+export const POLL_MS = 20_000;
+/** With `untilEmpty`, a pop still waits briefly, because a push from SQL needs a moment to reach its queue. */
+const SHORT_POLL_MS = 500;
+const RESPONSE_MS = 10_000;
+
+interface Popped {
+  leaseId: string;
+  messages: Delivery[];
+  ordered?: boolean;
+  conflation?: boolean;
+}
+
+/** Pops for a worker, and stops it if the broker or the group cannot do what it asks. */
+export class Pops {
+  readonly #path: string;
+  /** Undefined until a broker of 0.6.0 or newer has delivered jobs. */
+  #ordered: boolean | undefined;
+
+  constructor(private readonly worker: WorkerContext) {
+    const { queue, group, start, leaseSeconds, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
+    const query = [
+      `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start}${newestOnly ? "&conflation=true" : ""}`,
+      `leaseSeconds=${leaseSeconds}&details=true&fallbackMaxDeliveries=${maxDeliveries}`,
+      `wait=true&timeout=${untilEmpty ? SHORT_POLL_MS : POLL_MS}`,
+    ];
+    this.#path = `/api/v1/pop/queue/${encodeURIComponent(queue)}?${query.join("&")}`;
+  }
+
+  async next(batch: number, signal: AbortSignal): Promise<{ lease: Lease; deliveries: Delivery[] } | undefined> {
+    const { http, settings } = this.worker;
+    const totalMs = settings.untilEmpty ? http.timeoutMs : Infinity;
+    const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: POLL_MS + RESPONSE_MS, signal } as const;
+    const popped = await http.send<Popped | undefined>("GET", `${this.#path}&batch=${batch}&partitions=${batch}`, undefined, options);
+    if (popped) this.#checkConflation(popped);
+    if (!popped?.messages.length) return undefined;
+    this.#checkVersion(popped);
+    // Jobs of an unknown kind are only handed back. An ack for each of them does that on both kinds of queue.
+    return { lease: new Lease(popped.leaseId, this.#ordered ?? false, settings.leaseSeconds * 1000), deliveries: popped.messages };
+  }
+
+  #checkVersion({ ordered }: Popped): void {
+    const problem = "this client needs Regent 0.6.0 or newer, but the broker is older";
+    if (ordered !== undefined) this.#ordered = ordered;
+    else if (this.#ordered === undefined) this.worker.report(new RegentError(problem));
+    else this.worker.http.log.warnOnce(`${problem}; until it is upgraded, only the queue's own retryDelay and maxDeliveries apply`);
+  }
+
+  #checkConflation({ conflation = false, messages }: Popped): void {
+    const { http, settings } = this.worker;
+    const { queue, group, newestOnly } = settings;
+    if (conflation !== Boolean(newestOnly)) {
+      const problem = `the first pop of group ${group} on queue ${queue} has fixed newestOnly as ${conflation}; pass that, or use a new group`;
+      // A program without the option may rely on a group that was set up by other means.
+      if (newestOnly == null) http.log.warnOnce(problem);
+      else this.worker.report(new RequestError(problem, 409));
+    }
+    if (conflation && messages.some(({ partition, skipped }) => skipped && partition === "Default")) {
+      http.log.warnOnce(`newestOnly skipped jobs of queue ${queue} in the partition Default, which all jobs without a partition share`);
+    }
+  }
+}
+
+function isPopped(body: unknown): boolean {
+  return body === undefined || Array.isArray(field(body, "messages"));
+}

@@ -1,0 +1,50 @@
+// Tells the broker's responses from those of a proxy, and refusals from trouble that passes.
+import { AuthError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
+import { decode } from "./json.js";
+import type { Reply } from "./transport.js";
+
+export interface Expectation {
+  /** Each purpose fails over by itself. A worker's requests also outlast more kinds of errors. */
+  purpose?: "push" | "work" | "other";
+  /** Recognises the route's successful response. Without it, any response counts as the broker's. */
+  accepts?: (body: unknown) => boolean;
+}
+
+/** A maintenance page may ask for an hour, in which a worker would lose its leases. */
+const PROXY_RETRY_AFTER_MAX_MS = 5000;
+
+export function hasField(name: string): (body: unknown) => boolean {
+  return (body) => field(body, name) !== undefined;
+}
+
+export function field(body: unknown, name: string): unknown {
+  return (body as Record<string, unknown> | null | undefined)?.[name];
+}
+
+/** Returns the parsed body, or undefined if there is none. Throws an `UnavailableError` if the request is worth repeating. */
+export function readResponse(request: string, reply: Reply, { purpose, accepts }: Expectation): unknown {
+  const { status } = reply;
+  const body = parse(reply, purpose === "work" ? decode : JSON.parse);
+  if (status < 300 && (accepts?.(body) ?? true)) return body;
+
+  const message = `${request}: HTTP ${status}${status < 300 ? ", but not from a broker" : ""}: ${reply.text.slice(0, 1000)}`;
+  const fromBroker = status === 404 ? field(body, "code") === "no_such_route" : typeof field(body, "error") === "string";
+  if (status === 401) throw new AuthError(message, status);
+  if (status === 413) throw new TooLargeError(message, status);
+  const passes = status < 300 || status >= 500 || status === 408 || status === 429 || (status === 404 && accepts && !fromBroker);
+  // After a tenant's move, 421 lasts until the router has caught up.
+  if (passes || (purpose === "work" && (status === 421 || !fromBroker))) {
+    const limit = purpose === "work" && !fromBroker ? PROXY_RETRY_AFTER_MAX_MS : Infinity;
+    throw new UnavailableError(message, status, Math.min(1000 * (Number(reply.retryAfter) || 0), limit));
+  }
+  throw status === 403 ? new AuthError(message, status) : new RequestError(message, status);
+}
+
+function parse({ text, contentType }: Reply, parseJson: (text: string) => unknown): unknown {
+  if (text === "") return undefined;
+  try {
+    return contentType?.startsWith("application/json") ? parseJson(text) : text;
+  } catch {
+    return text;
+  }
+}

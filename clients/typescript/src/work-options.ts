@@ -1,0 +1,119 @@
+import type { BatchJob, Job } from "./job.js";
+
+/** Wraps each call of a handler. It must call `run`, which rejects with the handler's error. */
+export type Around<Work = Job> = (work: Work, run: () => Promise<void>) => unknown;
+
+interface CommonOptions {
+  /** Every group receives each message once. Default: the queue's default group. */
+  group?: string;
+  /** How many calls of the handler run at a time. Default: 1. */
+  concurrency?: number;
+  /** Whether a new, named group receives the messages that already exist. Default: `all`. */
+  start?: "all" | "new";
+  /** How soon the jobs of a dead worker run again. A live worker renews its leases. Default: 30. */
+  leaseSeconds?: number;
+  /** How long running jobs may take to finish at shutdown. Default: 25. */
+  shutdownSeconds?: number;
+  /** Interrupts a handler after this time, and fails its job. Default: no limit. */
+  timeoutSeconds?: number;
+  /** The waits before retries if the queue has no `retryDelay`. The last repeats, and `[]` means none. Default: 2 s, 10 s, 50 s, and so on. */
+  retryDelaysMs?: readonly number[];
+  /** A job whose lease has expired this often becomes a dead letter, unless the queue has its own limit. 0 means never. Default: 5. */
+  maxDeliveries?: number;
+  /** Returns when no job is ready or running. Delayed jobs and those that wait for a retry stay in the queue. */
+  untilEmpty?: boolean;
+  /** Skips all but the newest job of each partition. It needs an ordered queue and a `group`, whose first pop fixes the choice. */
+  newestOnly?: boolean;
+  /** Stops the worker. Without it, SIGINT and SIGTERM do. */
+  signal?: AbortSignal;
+}
+
+export interface WorkOptions<T = unknown> extends CommonOptions {
+  around?: Around<Job<T>>;
+}
+
+export interface BatchOptions<T = unknown> extends CommonOptions {
+  /** The most jobs in one call of the handler. Default: 100. */
+  size?: number;
+  /** How long the worker holds a job while it waits for the batch to fill. Default: 0. */
+  waitMs?: number;
+  around?: Around<BatchJob<T>[]>;
+}
+
+export interface BatchLimits {
+  size: number;
+  waitMs: number;
+}
+
+type WithoutDefault = "timeoutSeconds" | "newestOnly" | "signal";
+
+/** Checked options, with their defaults. */
+export interface Settings extends Required<Omit<CommonOptions, WithoutDefault>>, Pick<CommonOptions, WithoutDefault> {
+  queue: string;
+  batch?: BatchLimits;
+}
+
+export const WORK_OPTIONS = [
+  "group",
+  "concurrency",
+  "start",
+  "leaseSeconds",
+  "shutdownSeconds",
+  "timeoutSeconds",
+  "retryDelaysMs",
+  "maxDeliveries",
+  "untilEmpty",
+  "newestOnly",
+  "around",
+  "signal",
+] satisfies (keyof WorkOptions)[];
+export const BATCH_OPTIONS = [...WORK_OPTIONS, "size", "waitMs"] satisfies (keyof BatchOptions)[];
+
+const DEFAULT_GROUP = "__QUEUE_MODE__";
+const DAY_MS = 86_400_000;
+const DELAY_MAX_MS = 30 * DAY_MS;
+/** Node.js fires a much longer timer immediately. */
+const TIMER_MAX_MS = 24 * DAY_MS;
+const POP_SIZE_MAX = 10_000;
+const RETRY_DELAYS_MS = Array.from({ length: 10 }, (_, failures) => Math.min(2000 * 5 ** failures, DELAY_MAX_MS));
+
+/** An option that is null counts as omitted, because JavaScript programs pass unset variables that way. */
+export function workSettings(queue: string, options: CommonOptions): Settings {
+  const { timeoutSeconds, newestOnly, signal } = options;
+  const group = options.group === "" ? DEFAULT_GROUP : (options.group ?? DEFAULT_GROUP);
+  const start = options.start ?? "all";
+  const delays = options.retryDelaysMs ?? RETRY_DELAYS_MS;
+  if (typeof group !== "string") throw new TypeError(`group must be a string, not a value of the type ${typeof group}`);
+  if (!["all", "new"].includes(start)) throw new RangeError(`start must be "all" or "new", not ${start}`);
+  if (newestOnly && group === DEFAULT_GROUP) throw new TypeError("newestOnly needs a named group");
+  if (!Array.isArray(delays)) throw new TypeError("retryDelaysMs must be an array of milliseconds");
+  return {
+    queue,
+    group,
+    start,
+    concurrency: integer("concurrency", options.concurrency ?? 1, 1),
+    leaseSeconds: integer("leaseSeconds", options.leaseSeconds ?? 30, 1),
+    shutdownSeconds: within("shutdownSeconds", options.shutdownSeconds ?? 25, 0),
+    timeoutSeconds: timeoutSeconds == null ? undefined : within("timeoutSeconds", timeoutSeconds, 0.001, TIMER_MAX_MS / 1000),
+    retryDelaysMs: delays.map((delay: number) => Math.ceil(within("each of retryDelaysMs", delay, 0, DELAY_MAX_MS))),
+    maxDeliveries: integer("maxDeliveries", options.maxDeliveries ?? 5, 0),
+    untilEmpty: options.untilEmpty ?? false,
+    newestOnly,
+    signal,
+  };
+}
+
+export function batchSettings(queue: string, options: CommonOptions & Partial<BatchLimits>): Settings {
+  const size = integer("size", options.size ?? 100, 1, POP_SIZE_MAX);
+  return { ...workSettings(queue, options), batch: { size, waitMs: within("waitMs", options.waitMs ?? 0, 0, TIMER_MAX_MS) } };
+}
+
+function within(name: string, value: number, min: number, max = Infinity): number {
+  if (value >= min && value <= max) return Number(value);
+  throw new RangeError(`${name} must be ${max === Infinity ? `${min} or more` : `from ${min} to ${max}`}, not ${value}`);
+}
+
+function integer(name: string, value: number, min: number, max?: number): number {
+  if (!Number.isInteger(value)) throw new RangeError(`${name} must be an integer, not the ${typeof value} ${value}`);
+  return within(name, value, min, max);
+}
