@@ -63,16 +63,16 @@ def npm_package() -> pathlib.Path:
     return home / "client.tgz"
 
 
-def node_project(*others: str) -> pathlib.Path:
-    """The TypeScript example with the packed client and other packages, not yet compiled."""
-    home = environment.home_of("client-node", others)
+def node_project(*others: str, example: str = "typescript") -> pathlib.Path:
+    """A TypeScript example with the packed client and other packages, not yet compiled."""
+    home = environment.home_of("client-node", [example, *others])
 
     def install() -> None:
-        copy("examples/typescript", home)
+        copy(f"examples/{example}", home)
         shutil.rmtree(home / "node_modules/regent-client", ignore_errors=True)
         call("npm", "install", "--ignore-scripts", *NPM_FLAGS, npm_package(), *others, cwd=home)
 
-    refresh(home, ["clients/typescript", "examples/typescript"], install)
+    refresh(home, ["clients/typescript", f"examples/{example}"], install)
     return home
 
 

@@ -1,0 +1,91 @@
+import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { describe } from "node:test";
+import { onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
+
+describe("payloads and options", { concurrency: true }, () => {
+  onBothKinds("64-bit ids arrive exactly, also beside a deeply nested payload", async (s) => {
+    const [jobs, data] = [[], { row: 1234567890123456789n, ratio: 1e18 }];
+    const texts = ['{"row": 1234567890123456789, "ratio": 1e18}', "[".repeat(5000) + "]".repeat(5000)];
+    await pool.query("SELECT queen.push($1, 'a', text) FROM unnest($2::text[]) text", [s.name, texts]);
+    await s.queue.pushMany([{ data }, { data, key: "k", delayMs: 0 }]);
+    s.work((job) => (Array.isArray(job.data) ? job.ackAndPush(s.queue.message(data)) : jobs.push(job.data)), { concurrency: 9 });
+    await s.until(() => jobs.length === 4);
+    assert.deepEqual(jobs, Array(4).fill(data));
+  });
+
+  scenario("values that JSON would lose are refused on every path", async (s) => {
+    const lossy = [
+      new Map([[1, 2]]),
+      new Set([1]),
+      NaN,
+      -Infinity,
+      new Date(NaN),
+      /a/,
+      new Error(),
+      new Uint8Array(1),
+      Promise.resolve(),
+      () => 1,
+    ];
+    const refusal = { name: "TypeError", message: /at "value"/ };
+    for (const value of lossy) {
+      await assert.rejects(s.queue.push([{ value }]), refusal);
+      await assert.rejects(s.queue.pushMany([{ data: 1, key: "k", delayMs: 0 }, { data: { value } }]), refusal);
+      await assert.rejects(s.queue.schedule("k", "* * * * *", { value }), refusal);
+      await assert.rejects(
+        transaction((connection) => s.queue.push({ value }, { connection })),
+        refusal,
+      );
+    }
+    for (const items of [{ data: 1 }, "text", [1], [{ data: [undefined] }]]) await assert.rejects(s.queue.pushMany(items), TypeError);
+    assert.equal((await s.depth()).pending, 0);
+  });
+
+  scenario("an unknown option causes one warning", async (s) => {
+    s.connect({ host: "127.0.0.1" });
+    for (const data of [1, 2]) await s.queue.push(data, { delay: 5, jobId: "a" });
+    await s.queue.pushMany([{ data: 3, opts: {} }]);
+    s.work(() => {}, { limiter: {} });
+    await s.settle();
+    assert.deepEqual(
+      s.warnings.flatMap((text) => /option "(\w+)"/.exec(text)?.[1] ?? []),
+      ["host", "delay", "jobId", "opts", "limiter"],
+    );
+  });
+
+  scenario("an option that is null has its default, and an invalid one is named", async (s) => {
+    await s.proxy();
+    s.work(() => {}, { group: null, start: null, concurrency: null, timeoutSeconds: null });
+    await s.until(() => s.seen("pop").length > 0);
+    assert.match(s.seen("pop")[0].path, /consumerGroup=__QUEUE_MODE__&subscriptionMode=all/);
+    const invalid = {
+      group: 5,
+      start: "oldest",
+      timeoutSeconds: 0,
+      retryDelaysMs: [NaN],
+      maxDeliveries: -1,
+      around: 1,
+      size: 0,
+      waitMs: -1,
+    };
+    for (const [name, value] of Object.entries(invalid))
+      await assert.rejects(
+        s.workBatch(() => {}, { [name]: value }),
+        new RegExp(name),
+      );
+  });
+
+  onBothKinds("a job sees the context of the call of work, and not that of the previous job", async (s) => {
+    const [storage, found] = [new AsyncLocalStorage(), new Set()];
+    await s.push(...Array.from({ length: 60 }, (_, n) => `a${n}`));
+    storage.run("outer", () => s.work((job) => found.add(storage.getStore()) && storage.enterWith(job.id), { concurrency: 3 }));
+    await s.settle();
+    assert.deepEqual([...found], ["outer"]);
+  });
+
+  scenario("a dead letter names the causes of its error", async (s) => {
+    await s.push("a");
+    s.work(() => Promise.any([Promise.reject(new Error("checkout failed", { cause: new Error("card declined") }))]));
+    await s.settle({ a: /AggregateError.*checkout failed.*card declined/ });
+  });
+});

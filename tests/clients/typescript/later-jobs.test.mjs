@@ -1,0 +1,71 @@
+import assert from "node:assert/strict";
+import { describe } from "node:test";
+import { admin, onBothKinds, scenario, transaction } from "./scenario.mjs";
+
+const HOUR = { delayMs: 3_600_000 };
+const timers = async (s) => (await admin.request("GET", `/api/v1/timers/${s.name}`)).rows;
+
+describe("later jobs", { concurrency: true }, () => {
+  for (const [path, within] of Object.entries({ "over HTTP": (body) => body(), "in a transaction": transaction })) {
+    onBothKinds(`jobs run at a date, and are replaced and cancelled by key ${path}`, async (s) => {
+      const runAt = new Date(Date.now() + 2000);
+      s.connect({ messageHeaders: () => ({ trace: "t", by: "client" }) });
+      await within(async (connection) => {
+        const items = [
+          { data: "old", key: "a", ...HOUR },
+          { data: "dated", runAt },
+          { data: "cancelled", key: "b", ...HOUR },
+        ];
+        const results = await s.queue.pushMany(
+          items.map((item) => ({ ...item, id: item.data })),
+          { connection },
+        );
+        assert.deepEqual(
+          results.map((result) => result.id),
+          ["old", "dated", "cancelled"],
+        );
+        await s.queue.push("new", { key: "a", runAt, id: "new", partition: "p", headers: { by: "call" }, connection });
+        for (const key of ["b", "unknown"]) await s.queue.cancel(key, { connection });
+      });
+      const jobs = await s.receive(2);
+      assert.deepEqual(jobs.map(({ id, data, partition, headers }) => [id, data, partition, headers]).sort(), [
+        ["dated", "dated", "Default", { trace: "t", by: "client" }],
+        ["new", "new", "p", { trace: "t", by: "call" }],
+      ]);
+      assert.ok(jobs.every((job) => job.createdAt >= runAt));
+      assert.deepEqual(await timers(s), []);
+    });
+  }
+
+  scenario("the last of concurrent pushes with one key wins, even if the first is retried", async (s) => {
+    await s.proxy(() => s.requests.length === 1 && [502, ""]);
+    await Promise.all([..."abc"].map((id) => s.queue.push(1, { id, key: "k", ...HOUR })));
+    assert.deepEqual(
+      (await timers(s)).map((timer) => timer.txn),
+      ["c"],
+    );
+  });
+
+  scenario("a running job can push its successor under its own key", async (s) => {
+    await s.queue.push(1, { key: "k", runAt: new Date(0) });
+    s.work((job) => job.ackAndPush(s.queue.message(2, { id: "next", key: "k", ...HOUR })));
+    await s.until(async () => (await timers(s))[0]?.txn === "next");
+    await s.settle();
+    assert.deepEqual(
+      (await timers(s)).map((timer) => timer.timerKey),
+      ["k"],
+    );
+  });
+
+  scenario("an invalid time or key is refused", async (s) => {
+    for (const options of [
+      { runAt: "tomorrow" },
+      { runAt: new Date(NaN) },
+      { runAt: new Date(), ...HOUR },
+      { key: "k" },
+      { key: "", ...HOUR },
+    ]) {
+      await assert.rejects(s.queue.push(1, options), { name: "TypeError", message: /runAt|key/ });
+    }
+  });
+});

@@ -1,0 +1,43 @@
+import assert from "node:assert/strict";
+import { admin, onBothKinds, scenario } from "./scenario.mjs";
+
+const DATA = { text: "'\0é ? $1 :name $$ \\", row: 2n ** 62n + 1n };
+
+/** `transact(body, isolationLevel)` runs a transaction of the library. `pools` are its objects that belong to no transaction. */
+export function ormScenarios(name, transact, pools) {
+  onBothKinds(`${name}: a push, a cancellation and an ack commit and roll back with the transaction`, async (s) => {
+    const received = [];
+    await s.queue.push(0, { key: "kept", delayMs: 3_600_000 });
+    await s.queue.push(0, { key: "cancelled", delayMs: 3_600_000 });
+    await s.push("a");
+    s.work(async (job) => {
+      if (job.id !== "a") return received.push([job.id, job.data]);
+      await transact(async (connection) => {
+        await s.queue.cancel(job.attempt === 1 ? "kept" : "cancelled", { connection });
+        await s.queue.push(DATA, { id: `attempt ${job.attempt}`, connection });
+        await job.ack(connection);
+        if (job.attempt === 1) throw new Error("roll back");
+      });
+    });
+    await s.settle();
+    await s.until(() => received.length > 0);
+    assert.deepEqual(received, [["attempt 2", DATA]]);
+    await s.until(async () => (await admin.request("GET", `/api/v1/timers/${s.name}`)).rows.map((row) => row.timerKey).join() === "kept");
+  });
+
+  scenario(`${name}: pools are refused`, async (s) => {
+    for (const connection of pools) await assert.rejects(s.queue.push(1, { connection }), /is a pool/);
+  });
+
+  scenario(`${name}: a renewal that aborts a REPEATABLE READ transaction names the remedy`, async (s) => {
+    await s.queue.declare({ retryLimit: 0 });
+    await s.push("a");
+    const body = async (job, connection) => {
+      await s.queue.cancel("takes the snapshot", { connection });
+      await admin.request("POST", `/api/v1/lease/${job.delivery.leaseId}/extend`, { seconds: 900 });
+      await job.ack(connection);
+    };
+    s.work((job) => transact((connection) => body(job, connection), "repeatable read"));
+    await s.settle({ a: /READ COMMITTED/ });
+  });
+}

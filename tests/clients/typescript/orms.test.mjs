@@ -1,0 +1,38 @@
+import { after, describe } from "node:test";
+import { drizzle } from "drizzle-orm/node-postgres";
+import { drizzle as drizzleOnPostgres } from "drizzle-orm/postgres-js";
+import createKnex from "knex";
+import { CamelCasePlugin, Kysely, PostgresDialect } from "kysely";
+import postgres from "postgres";
+import { Sequelize } from "sequelize";
+import { DataSource, EntitySchema } from "typeorm";
+import { ormScenarios } from "./orm.mjs";
+import { pool } from "./scenario.mjs";
+
+const url = process.env.DATABASE_URL;
+const sql = postgres(url);
+const knex = createKnex({ client: "pg", connection: url });
+const kysely = new Kysely({ dialect: new PostgresDialect({ pool }), plugins: [new CamelCasePlugin()] });
+const sequelize = new Sequelize(url, { logging: false });
+const entity = new EntitySchema({ name: "order", columns: { id: { type: Number, primary: true } } });
+const typeorm = await new DataSource({ type: "postgres", url, entities: [entity] }).initialize();
+
+describe("ORMs", { concurrency: 8 }, () => {
+  after(() => Promise.all([sql.end(), knex.destroy(), sequelize.close(), typeorm.destroy()]));
+  for (const [driver, db] of Object.entries({ pg: drizzle(pool), postgres: drizzleOnPostgres(sql) })) {
+    ormScenarios(`Drizzle on ${driver}`, (body, isolationLevel) => db.transaction(body, isolationLevel && { isolationLevel }), [
+      db,
+      db.$client,
+    ]);
+  }
+  ormScenarios("Knex", (body, isolationLevel) => knex.transaction(body, { isolationLevel }), [knex]);
+  ormScenarios("Kysely", (body, level) => kysely.transaction().setIsolationLevel(level).execute(body), [kysely]);
+  ormScenarios("Sequelize", (body, isolationLevel) => sequelize.transaction({ isolationLevel }, body), [sequelize]);
+  const pools = [typeorm, typeorm.manager, typeorm.getRepository(entity)];
+  ormScenarios("TypeORM", (body, level = "read committed") => typeorm.transaction(level.toUpperCase(), body), pools);
+  ormScenarios(
+    "TypeORM's QueryRunner",
+    (body, level = "read committed") => typeorm.transaction(level.toUpperCase(), (tx) => body(tx.queryRunner)),
+    pools,
+  );
+});

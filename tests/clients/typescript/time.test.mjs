@@ -1,0 +1,118 @@
+import assert from "node:assert/strict";
+import { describe } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { aborted, admin, LONG_SECONDS, never, onBothKinds, scenario, transaction } from "./scenario.mjs";
+
+const block = (ms) => `Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ${ms})`;
+
+describe("time", { concurrency: true }, () => {
+  onBothKinds("retries wait by default", async (s) => {
+    const times = [];
+    await s.proxy();
+    await s.push("a");
+    s.work(() => assert.fail(`run ${times.push(performance.now())}`), { retryDelaysMs: undefined });
+    await s.until(() => s.acks.length >= 2);
+    assert.deepEqual(
+      s.acks.slice(0, 2).map((ack) => ack.fallbackDelayMs),
+      [2000, 10_000],
+    );
+    assert.ok(times[1] - times[0] > 1000);
+  });
+
+  onBothKinds("the last retry delay repeats, and only the failing job counts attempts", async (s) => {
+    const runs = [];
+    await s.proxy();
+    await s.push("a1", "a2", "a3");
+    const handler = ({ id, attempt, failures }) => runs.push(`${id} ${attempt} ${failures}`) && assert.notEqual(id, "a2");
+    s.work(handler, { concurrency: 3, retryDelaysMs: [1, 2] });
+    await s.settle({ a2: /AssertionError/ });
+    assert.deepEqual(runs.sort(), ["a1 1 0", "a2 1 0", "a2 2 1", "a2 3 2", "a2 4 3", "a3 1 0"]);
+    assert.deepEqual(
+      s.acks.flatMap((ack) => ack.fallbackDelayMs ?? []),
+      [1, 2, 2, 2],
+    );
+  });
+
+  onBothKinds("a handler that hangs fails at the time limit, and can no longer acknowledge", async (s) => {
+    const jobs = {};
+    await s.queue.declare({ retryLimit: 0 });
+    await s.push("a-hangs", "a-listens", "a-next");
+    s.work((job) => ({ "a-hangs": never, "a-listens": aborted })[(jobs[job.id] = job).id]?.(job), { timeoutSeconds: 0.2 });
+    await s.settle({ "a-hangs": /time limit/, "a-listens": /time limit/ });
+    assert.equal(s.warned(/abandoned/), 1);
+    await assert.rejects(jobs["a-hangs"].ackAndPush(), { name: "JobTimeoutError" });
+    await assert.rejects(
+      transaction((client) => jobs["a-hangs"].ack(client)),
+      { name: "JobTimeoutError" },
+    );
+  });
+
+  scenario("too many abandoned handlers stop the worker", async (s) => {
+    await s.push(..."abcd");
+    await assert.rejects(s.work(never, { timeoutSeconds: 0.01, concurrency: 4 }), /11 abandoned handlers/);
+  });
+
+  onBothKinds("a job that blocks past its lease becomes a dead letter", async (s) => {
+    await s.push("a");
+    s.spawn(`await queue.work(() => ${block(1500)}, { group: "g", leaseSeconds: 1 })`);
+    await s.settle({ a: /maxDeliveries.* 5 / });
+  });
+
+  onBothKinds("short blocking jobs that together outlast their lease run once", async (s) => {
+    const ids = [..."abcdefghijklmnopqrstuvwxyz"];
+    await s.push(...ids);
+    const handler = `async (job) => { await null; console.log(job.id); ${block(500)} }`;
+    const child = s.spawn(`await queue.work(${handler}, { group: "g", leaseSeconds: 12, concurrency: 26 })`);
+    await s.settle();
+    assert.deepEqual(child.lines.sort(), ids);
+  });
+
+  scenario("short blocking jobs leave another queue's worker its lease", async (s) => {
+    await s.push("a");
+    await s.regent.queue(`${s.name}.2`).pushMany(Array.from({ length: 26 }, (_, data) => ({ data, partition: `${data}` })));
+    const blocking = `regent.queue(queue.name + ".2").work(() => ${block(500)}, { concurrency: 26, leaseSeconds: 600, untilEmpty: true })`;
+    const child = s.spawn(`await queue.work((job) => console.log(job.id) ?? ${blocking}, { group: "g", leaseSeconds: 12 })`);
+    await s.settle();
+    assert.deepEqual(child.lines, ["a"]);
+  });
+
+  onBothKinds("after a lost lease, a worker waits for its own handler, and runs other jobs meanwhile", async (s) => {
+    const events = [];
+    await s.proxy(({ route }) => route === "lease" && !events.includes("lost") && [502, ""]);
+    await s.push("a");
+    const handler = async (job) => {
+      if (events.push(job.id) > 1) return;
+      await aborted(job);
+      events.push("lost");
+      await s.until(() => s.seen("pop").length > 2);
+      await s.push("b");
+      await s.until(() => events.includes("b"));
+      events.push("ended");
+    };
+    s.work(handler, { concurrency: 2, leaseSeconds: 4 });
+    await s.until(() => events.length >= 5);
+    await s.settle();
+    assert.deepEqual(events.slice(0, 5), ["a", "lost", "b", "ended", "a"]);
+  });
+
+  onBothKinds("a job keeps its id through replays", async (s) => {
+    const ids = [];
+    await s.queue.declare({ retryLimit: 0 });
+    await s.push("a");
+    s.work((job) => assert.equal(ids.push(job.id), 3));
+    await s.until(async () => (await admin.request("POST", "/api/v1/dlq/replay", { queue: s.name })) && ids.length === 3);
+    await s.settle();
+    assert.deepEqual(ids, ["a", "a", "a"]);
+  });
+
+  scenario("a second Ctrl-C ends the process", async (s) => {
+    await s.push("a");
+    const child = s.spawn(`await queue.work(() => new Promise(() => console.log("started")), { shutdownSeconds: ${LONG_SECONDS} })`);
+    await s.until(() => child.lines.length > 0);
+    child.kill("SIGINT");
+    await sleep(500);
+    assert.equal(child.signalCode, null);
+    await s.until(() => !child.kill("SIGINT"));
+    assert.deepEqual(await child.ended, [null, "SIGINT"]);
+  });
+});
