@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import urllib.parse
+from concurrent.futures import ThreadPoolExecutor
 
 from regent_client import AsyncRegent, DeadLetter, Regent, RetryLater
 
@@ -126,14 +127,20 @@ async def handle(job):
     emit("end", id=job.id)
 
 
-async def main():
+async def push_concurrently(items):
+    if not blocking:
+        return await asyncio.gather(*(queue.push(**item) for item in items), return_exceptions=True)
+    with ThreadPoolExecutor(8) as threads:
+        return [push.exception() or push.result() for push in [threads.submit(queue.push, **item) for item in items]]
+
+
+async def main(stop=None):
     try:
         if order["command"] == "work":
             options = {"concurrency": order["concurrency"], "lease_seconds": order["lease"], "shutdown_seconds": order["shutdown"]}
-            await result(queue.work((lambda job: finish(handle(job))) if blocking else handle, group="g", **options))
+            await result(queue.work((lambda job: finish(handle(job))) if blocking else handle, group="g", stop=stop, **options))
         elif order["command"] == "push":
-            pushes = [asyncio.to_thread(queue.push, **item) if blocking else queue.push(**item) for item in order["items"]]
-            for one in await asyncio.gather(*pushes, return_exceptions=True):
+            for one in await push_concurrently(order["items"]):
                 emit("pushed", status=type(one).__name__ if isinstance(one, Exception) else one.status)
         else:
             await result(queue.declare(retry_delay="2s"))
@@ -155,4 +162,5 @@ async def main():
             await regent.close()
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    (finish if blocking else asyncio.run)(main())

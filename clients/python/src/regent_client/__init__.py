@@ -1,7 +1,7 @@
 """Producers and workers for Regent. `Regent` is the blocking client, and `AsyncRegent` is the one for asyncio."""
 
-from ._asyncio import AsyncQueue, AsyncRegent
-from ._blocking import Job, Queue, Regent
+from ._asyncio.client import AsyncQueue, AsyncRegent, AsyncWorker
+from ._blocking.client import Queue, Regent, Worker
 from ._errors import (
     AuthError,
     DeadLetter,
@@ -13,13 +13,14 @@ from ._errors import (
     TransactionError,
     UnavailableError,
 )
-from ._job import AsyncJob
+from ._job import AsyncJob, Job
 from ._message import Message, PushResult
 
 __all__ = [
     "AsyncJob",
     "AsyncQueue",
     "AsyncRegent",
+    "AsyncWorker",
     "AuthError",
     "DeadLetter",
     "Job",
@@ -34,4 +35,5 @@ __all__ = [
     "TooLargeError",
     "TransactionError",
     "UnavailableError",
+    "Worker",
 ]

@@ -32,6 +32,17 @@ class UnavailableError(RegentError):
         self.status, self.retry_after = status, retry_after
 
 
+class Cancelled(UnavailableError):
+    """The client itself has ended a request."""
+
+    def __init__(self, message: str = "the request was cancelled") -> None:
+        super().__init__(message)
+
+
+class TokenError(UnavailableError):
+    """The token function failed, so no request was sent."""
+
+
 class PushError(RegentError):
     """Some messages may not have been stored. `results` has one entry per message. Pushing again with the same ids is safe."""
 
@@ -41,7 +52,7 @@ class PushError(RegentError):
 
 
 class TransactionError(RegentError):
-    """The broker rolled back `ack_and_push`, for a reason such as `duplicate` or `ack_rejected`."""
+    """The broker rolled back `ack_and_push`, or the worker has given the job up. `reason` is `duplicate`, `ack_rejected` or another."""
 
     def __init__(self, message: str, reason: str = "") -> None:
         super().__init__(message)

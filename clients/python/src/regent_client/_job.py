@@ -1,54 +1,101 @@
-from collections.abc import Mapping
+import threading
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Generic, Literal
 
 from . import _sql
+from ._api import Api, Steps, read_object
 from ._errors import TransactionError
-from ._http import Http
-from ._message import Json, Message, T, encode
+from ._json import Json, encode
+from ._message import Message, T, timers
 
 
 class BaseJob(Generic[T]):
-    def __init__(self, delivery: Json) -> None:
+    # How the handler has acknowledged the job by itself. Only the broker knows whether an ack from SQL has committed.
+    _own_ack: Literal["none", "sql", "sent", "done"] = "none"
+    # Why the worker has reported the job without waiting for its handler.
+    _given_up: str | None = None
+    # The jobs of the same ordered partition in a batch, including this one.
+    _siblings: Sequence["BaseJob[Any]"] = ()
+    _follows_failure = False
+
+    def __init__(self, queue: str, delivery: Json) -> None:
         self._delivery = delivery
+        self.queue = queue
         self.data: T = delivery["data"]
-        self.id: str = delivery["transactionId"]
-        self.partition: str = delivery["partition"]
         self.headers: Mapping[str, str] = delivery.get("headers", {})
-        self.attempt: int = delivery["deliveryAttempt"]
-        """The broker's count of deliveries, from 1. It can include deliveries in which the job did not start."""
+        self.id: str = self.headers.get("queen-original-transaction-id", delivery["transactionId"])
+        """The id that the producer gave, also after a replay."""
+        self.partition: str = delivery["partition"]
+        self.attempt: int = delivery.get("attempt") or delivery["deliveryAttempt"]
+        """Counts from 1, and omits deliveries in which the job is known not to have started."""
+        self.failures: int = delivery.get("failures", 0)
+        """How many retries the job has used up."""
+        self.error: BaseException | None = None
+        """What was passed to `fail`."""
 
     @property
     def created_at(self) -> datetime:
         return datetime.fromisoformat(self._delivery["createdAt"])
 
+    def fail(self, error: BaseException | str) -> None:
+        """Fails this job of a batch, as raising `error` would. On an ordered queue, the later jobs of its partition run again too."""
+        self.error = error if isinstance(error, BaseException) else Exception(error)
+        if self._siblings and not self._follows_failure:
+            for later in self._siblings[self._siblings.index(self) + 1 :]:
+                later._follows_failure = True
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}(id={self.id!r}, partition={self.partition!r}, attempt={self.attempt})"
 
+    def _begin_ack(self, how: Literal["sql", "sent"]) -> None:
+        if reason := self._given_up or (self._follows_failure and "that would complete an earlier job of its partition, which failed"):
+            raise TransactionError(f"job {self.id} cannot be acknowledged: {reason}", "ack_rejected")
+        self._own_ack = how
 
-class AsyncJob(BaseJob[T]):
-    """A job of an asyncio handler. The handler is cancelled when its lease is lost or the shutdown deadline passes."""
-
-    # How far the handler has got in acknowledging the job by itself.
-    _own_ack: Literal["none", "tried", "done"] = "none"
-    _interrupted = False
-
-    def __init__(self, http: Http, delivery: Json) -> None:
-        super().__init__(delivery)
-        self._http = http
-
-    async def ack(self, connection: object) -> None:
-        """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
-        self._own_ack = "tried"
-        await _sql.ack(self._delivery).run_async(connection)
-        self._own_ack = "done"
-
-    async def ack_and_push(self, *messages: Message[Any]) -> None:
-        """Completes the job and pushes the messages, all in one commit."""
+    def _ack_and_push(self, api: Api, messages: Sequence[Message[Any]]) -> Steps[None]:
         ack = {name: self._delivery[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
-        body = encode({"operations": [{"type": "ack", **ack}, *({"type": "push", **message.item} for message in messages)]})
-        self._own_ack = "tried"
-        result = await self._http.send("POST", "/api/v1/transaction", body)
+        pushes = [{"type": "push", **message.item} for message in messages if "timerKey" not in message.item]
+        keyed = timers(messages)
+        body = encode({"operations": [{"type": "ack", **ack}, *pushes], **({"timers": keyed} if keyed else {})})
+        self._begin_ack("sent")
+        result = yield from api.send("POST", "/api/v1/transaction", body, read_object("success"), "work")
         if not result["success"]:
             raise TransactionError(result["error"], result["reason"])
         self._own_ack = "done"
+
+
+class Job(BaseJob[T]):
+    """A job of a blocking handler."""
+
+    def __init__(self, api: Api, run: Callable[[Steps[None]], None], queue: str, delivery: Json) -> None:
+        super().__init__(queue, delivery)
+        self._api, self._run = api, run
+        self.lease_lost = threading.Event()
+        """Set when the lease is lost, or the time limit or the shutdown deadline passes. The job may then run elsewhere."""
+
+    def ack(self, connection: object) -> None:
+        """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
+        self._begin_ack("sql")
+        _sql.ack(self._delivery).run(connection)
+
+    def ack_and_push(self, *messages: Message[Any]) -> None:
+        """Completes the job and pushes the messages, all in one commit."""
+        self._run(self._ack_and_push(self._api, messages))
+
+
+class AsyncJob(BaseJob[T]):
+    """A job of an asyncio handler. The handler is cancelled when its lease is lost, or the time limit or the shutdown deadline passes."""
+
+    def __init__(self, api: Api, run: Callable[[Steps[None]], Awaitable[None]], queue: str, delivery: Json) -> None:
+        super().__init__(queue, delivery)
+        self._api, self._run = api, run
+
+    async def ack(self, connection: object) -> None:
+        """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
+        self._begin_ack("sql")
+        await _sql.ack(self._delivery).run_async(connection)
+
+    async def ack_and_push(self, *messages: Message[Any]) -> None:
+        """Completes the job and pushes the messages, all in one commit."""
+        await self._run(self._ack_and_push(self._api, messages))

@@ -1,14 +1,14 @@
-import dataclasses
-import json
+import base64
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
-from datetime import timedelta
-from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+
+from ._json import Json, encode
 
 T = TypeVar("T")
-Json = dict[str, Any]
 
 
 class MessageOptions(TypedDict, total=False):
@@ -19,12 +19,16 @@ class MessageOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
     delay: float | timedelta | None
     """Seconds until the message is delivered."""
+    run_at: datetime | None
+    """When the message is delivered, instead of `delay`. It needs a time zone."""
+    key: str | None
+    """Names a message with `delay` or `run_at`. Until it is due, a push with the same key replaces it, and `queue.cancel` removes it."""
 
 
 class Message(Generic[T]):
     """A message that is ready to be pushed. Create it with `queue.message`."""
 
-    __slots__ = ("item",)
+    __slots__ = ("_capture", "item")
 
     def __init__(
         self,
@@ -35,7 +39,11 @@ class Message(Generic[T]):
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         delay: float | timedelta | None = None,
+        run_at: datetime | None = None,
+        key: str | None = None,
     ) -> None:
+        # Lets a job that a test has made report its `ack_and_push` to the message's client.
+        self._capture: Callable[[Message[Any]], None] | None = None
         self.item: Json = {"queue": queue, "transactionId": id or _uuid7(), "payload": data}
         if partition is not None:
             self.item["partition"] = partition
@@ -43,6 +51,19 @@ class Message(Generic[T]):
             self.item["headers"] = dict(headers)
         if delay and milliseconds(delay) > 0:
             self.item["delayMs"] = milliseconds(delay)
+        if run_at is not None:
+            if not isinstance(run_at, datetime) or run_at.utcoffset() is None:
+                raise ValueError(f"run_at must be a datetime with a time zone, not {run_at!r}")
+            if delay is not None:
+                raise ValueError("pass either delay or run_at, not both")
+            self.item["deliverAt"] = run_at.astimezone(UTC).isoformat()
+        if key is not None:
+            check_key(key)
+            if delay is None and run_at is None:
+                raise ValueError("key needs delay or run_at, because only a message that is not yet due can be replaced")
+            self.item["timerKey"] = key
+            if run_at is None:
+                self.item.setdefault("delayMs", 0)
 
 
 class PushResult(NamedTuple):
@@ -56,16 +77,24 @@ class PushResult(NamedTuple):
     error: str | None = None
 
 
-class BaseQueue(Generic[T]):
-    def __init__(self, name: str, payload: type[T] | None) -> None:
-        self.name, self._parse = name, _parser(payload)
+def timers(messages: Sequence[Message[Any]]) -> list[Json]:
+    """The timer operations for the messages that have a key. Of several with the same key, the last one counts."""
+    latest = {(one.item["queue"], one.item["timerKey"]): one.item for one in messages if "timerKey" in one.item}
+    return [{**timer(item), "delayMs": _delay_ms(item)} for item in latest.values()]
 
-    def message(self, data: T, **options: Unpack[MessageOptions]) -> Message[T]:
-        """Prepares a message for `push_many` or `job.ack_and_push`."""
-        return Message(self.name, data, **options)
 
-    def _items(self, messages: Iterable[T | Message[T]]) -> list[Json]:
-        return [(one if isinstance(one, Message) else Message(self.name, one)).item for one in messages]
+def timer(item: Json) -> Json:
+    kept: Json = {name: item[name] for name in ("queue", "timerKey", "partition", "headers") if name in item}
+    return {"op": "schedule", "txn": item["transactionId"], "payload": base64.b64encode(encode(item["payload"]).encode()).decode(), **kept}
+
+
+def _delay_ms(item: Json) -> int:
+    return max(0, milliseconds(datetime.fromisoformat(item["deliverAt"]) - datetime.now(UTC)) if "deliverAt" in item else item["delayMs"])
+
+
+def check_key(key: object) -> None:
+    if not (isinstance(key, str) and key):
+        raise ValueError(f"key must be a string that is not empty, not {key!r}")
 
 
 def milliseconds(duration: float | timedelta) -> int:
@@ -76,22 +105,3 @@ def _uuid7() -> str:
     """The broker deduplicates ids most cheaply if they contain their creation time."""
     now, random = f"{time.time_ns() // 1_000_000:012x}", os.urandom(9).hex()
     return f"{now[:8]}-{now[8:]}-7{random[:3]}-8{random[3:6]}-{random[6:]}"
-
-
-def _parser(payload: Any) -> Callable[[Any], Any]:
-    if hasattr(payload, "model_validate_json"):
-        return lambda data: payload.model_validate_json(encode(data))
-    if hasattr(payload, "__dataclass_fields__"):
-        return lambda data: payload(**data)
-    return lambda data: data
-
-
-def _plain(value: Any) -> Any:
-    if hasattr(value, "model_dump"):
-        return value.model_dump(mode="json", by_alias=True)
-    if hasattr(value, "__dataclass_fields__"):
-        return dataclasses.asdict(value)
-    raise TypeError(f"{type(value).__name__} is not a JSON value, a dataclass or a Pydantic model")
-
-
-encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode

@@ -4,7 +4,8 @@ import importlib
 import inspect
 from typing import Any, NamedTuple
 
-from ._message import Json, PushResult, encode
+from ._json import Json, encode
+from ._message import Message, PushResult
 
 
 class Statement(NamedTuple):
@@ -36,19 +37,27 @@ class Statement(NamedTuple):
         return text, [self.rows]
 
 
-def push(items: list[Json]) -> Statement:
+def push(messages: list[Message[Any]]) -> Statement:
     def row(item: Json) -> list[object]:
-        options = {name: item[name] for name in ("headers", "delayMs") if name in item}
+        options = {name: item[name] for name in ("headers", "delayMs", "deliverAt", "timerKey") if name in item}
         return [item["queue"], item.get("partition"), encode(item["payload"]), item["transactionId"], options]
 
-    return Statement("queen.push(m->>0, m->>1, m->>2, m->>3, m->4)", encode([row(item) for item in items]))
+    return Statement("queen.push(m->>0, m->>1, m->>2, m->>3, m->4)", encode([row(message.item) for message in messages]))
 
 
-def staged(items: list[Json]) -> list[PushResult]:
-    return [PushResult(item["transactionId"], "staged") for item in items]
+def staged(messages: list[Message[Any]]) -> list[PushResult]:
+    return [PushResult(message.item["transactionId"], "staged") for message in messages]
+
+
+def cancel(queue: str, key: str) -> Statement:
+    return Statement("queen.cancel_timer(m->>0, m->>1)", encode([[queue, key]]))
 
 
 def ack(delivery: Json) -> Statement:
+    if "offset" in delivery:
+        row = [delivery["leaseId"], delivery["partitionId"], delivery["offset"]]
+        return Statement("queen.ack_offset(m->>0, m->>1, CAST(m->>2 AS bigint))", encode([row]))
+    # During a rolling upgrade, a broker of 0.5.0 may have delivered the job.
     row = [delivery["leaseId"], delivery["transactionId"], delivery["partitionId"]]
     return Statement("queen.ack(m->>0, m->>1, partition_id => m->>2)", encode([row]))
 

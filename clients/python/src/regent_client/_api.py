@@ -1,0 +1,186 @@
+"""Retries, failover and the meaning of responses, without I/O.
+
+An operation is a generator of `Steps`. It yields a `Request` to have it sent, or a number of seconds to wait. Each client has a
+transport that runs such generators.
+"""
+
+import json
+import math
+import os
+import random
+import ssl
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Literal, NamedTuple
+
+from ._address import Broker
+from ._errors import AuthError, RegentError, RequestError, TokenError, TooLargeError, UnavailableError
+from ._log import log
+from ._message import T
+
+BACKOFF_MIN, BACKOFF_MAX = 0.1, 2.0
+# A maintenance page may announce hours, and be gone much sooner.
+WORKER_DELAY_MAX = 60
+
+
+class Request(NamedTuple):
+    broker: Broker
+    method: str
+    path: str
+    headers: dict[str, str]
+    body: bytes | None
+    seconds: float
+
+    def __repr__(self) -> str:
+        return f"{self.method} {self.broker.url}{self.path.partition('?')[0]}"
+
+
+class Response(NamedTuple):
+    status: int
+    content_type: str
+    retry_after: str
+    text: str
+
+
+Steps = Generator[Request | float, Response | Exception | None, T]
+Purpose = Literal["push", "work", "other"]
+
+
+def read_any(response: Response) -> Any:
+    return json.loads(response.text) if response.text and response.content_type == "application/json" else response.text or None
+
+
+def read_object(field: str) -> Callable[[Response], Any]:
+    def read(response: Response) -> Any:
+        if not isinstance(body := json.loads(response.text), dict) or field not in body:
+            raise KeyError(field)
+        return body
+
+    return read
+
+
+def read_rows(count: int, field: str) -> Callable[[Response], Any]:
+    def read(response: Response) -> Any:
+        if not isinstance(rows := json.loads(response.text), list) or len(rows) != count or field not in rows[0]:
+            raise KeyError(field)
+        return rows
+
+    return read
+
+
+class Api:
+    def __init__(
+        self,
+        url: str | Sequence[str] | None,
+        token: str | Callable[[], str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float = 30,
+        ssl_context: ssl.SSLContext | None = None,
+    ) -> None:
+        if url is None:
+            url = os.environ.get("REGENT_URL") or "http://127.0.0.1:6632"
+        self._brokers = [Broker(one) for one in ([url] if isinstance(url, str) else url or [""])]
+        if not timeout > 0:
+            raise ValueError("timeout must be positive")
+        if ssl_context is not None and not hasattr(ssl_context, "wrap_socket"):
+            raise TypeError("ssl_context must be an SSLContext, such as ssl.create_default_context(cafile=...)")
+        self.timeout, self.ssl_context = timeout, ssl_context
+        self._token = os.environ.get("REGENT_TOKEN") if token is None else token
+        self._headers = {"Content-Type": "application/json", "User-Agent": "regent-client"}
+        self._headers |= {name.title(): value for name, value in (headers or {}).items()}
+        # Pushes fail over on their own. A broker without its database still spools them, and a second spool would reorder them.
+        self._current: dict[Purpose, int] = {"push": 0, "work": 0, "other": 0}
+        self._has_succeeded = False
+
+    def send(
+        self,
+        method: str,
+        path: str,
+        body: str | None,
+        read: Callable[[Response], Any],
+        purpose: Purpose = "other",
+        *,
+        total: float = 0,
+        attempt: float = 0,
+        idempotent: bool = True,
+    ) -> Steps[Any]:
+        """Returns what `read` makes of the response. Retries for `total` seconds, with `attempt` seconds for each try.
+
+        A request that is not idempotent is repeated only if it is known to have changed nothing.
+        """
+        total = total or self.timeout
+        attempt = attempt or (total / 2 if idempotent else total)
+        deadline, backoff, failures = monotonic() + total, BACKOFF_MIN, 0
+        refused_at = math.inf
+        while True:
+            index, delay = self._current[purpose], backoff * random.uniform(0.5, 1)
+            broker = self._brokers[index]
+            try:
+                request = Request(broker, method, path, self._headers_for(broker), body.encode() if body else None, attempt)
+                result = _interpret(request, (yield request), read, purpose)
+                self._has_succeeded = True
+                return result
+            except AuthError as error:
+                # A token function that has worked before may soon replace an expired token.
+                may_renew = purpose == "work" and error.status == 401 and self._has_succeeded and callable(self._token)
+                refused_at = min(refused_at, monotonic())
+                if not may_renew or monotonic() > refused_at + self.timeout:
+                    raise
+            except UnavailableError as error:
+                changed_nothing = error.status == 429 or isinstance(error, TokenError)
+                if not changed_nothing:
+                    self._current[purpose] = (index + 1) % len(self._brokers)
+                delay += min(error.retry_after, WORKER_DELAY_MAX) if purpose == "work" else error.retry_after
+                if not (idempotent or changed_nothing) or monotonic() + delay > deadline:
+                    raise
+                if failures % 30 == 0:
+                    log.warning("%s; retrying", error)
+                failures += 1
+            yield delay
+            backoff = min(2 * backoff, BACKOFF_MAX)
+
+    def _headers_for(self, broker: Broker) -> dict[str, str]:
+        try:
+            token = self._token() if callable(self._token) else self._token
+        except Exception as error:
+            raise TokenError(f"the token function failed: {type(error).__name__}: {error}") from error
+        if token and broker.authorization:
+            raise ValueError("a token cannot be combined with credentials in the url, because both need the Authorization header")
+        headers = self._headers | ({} if broker.is_tls else broker.proxy_headers)
+        if authorization := f"Bearer {token}".strip() if token else broker.authorization:
+            # The error of http.client would quote the token.
+            if not authorization.isprintable():
+                raise ValueError("the token contains a control character")
+            headers["Authorization"] = authorization
+        return headers
+
+
+def _interpret(request: Request, response: Response | Exception | None, read: Callable[[Response], Any], purpose: Purpose) -> Any:
+    if not isinstance(response, Response):
+        reason = f"no response within {request.seconds:.1f} s" if isinstance(response, TimeoutError) else response
+        raise UnavailableError(f"{request}: {reason}") from response
+    if response.status >= 300:
+        raise _error_for(response, f"{request}: HTTP {response.status}: {response.text[:1000]}", purpose)
+    try:
+        return read(response)
+    except (ValueError, LookupError, TypeError, RecursionError) as error:
+        message = f"{request}: HTTP {response.status}, but not a response of Regent: {response.text[:200]}"
+        raise UnavailableError(message, response.status) from error
+
+
+def _error_for(response: Response, message: str, purpose: Purpose) -> RegentError:
+    status = response.status
+    if status >= 500 or status in (408, 429) or (purpose == "work" and not _is_lasting(response)):
+        return UnavailableError(message, status, int(response.retry_after) if response.retry_after.isdecimal() else 0)
+    return {401: AuthError, 403: AuthError, 413: TooLargeError}.get(status, RequestError)(message, status)
+
+
+def _is_lasting(response: Response) -> bool:
+    """Whether waiting cannot cure a refusal. A proxy's own page goes away, and a router follows a tenant that has moved."""
+    if response.status in (401, 407, 413):
+        return True
+    with suppress(ValueError, LookupError, TypeError):
+        body = json.loads(response.text)
+        return isinstance(body["error"], str) and (response.status in (400, 403, 409) or body["code"] == "no_such_route")
+    return False

@@ -1,0 +1,141 @@
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from time import monotonic
+from typing import Any, Self, Unpack, overload
+
+from .. import _sql
+from .._client import BaseQueue, BaseRegent, ClientOptions, ScheduleOptions
+from .._job import AsyncJob
+from .._message import Message, MessageOptions, PushResult, T, check_key
+from .._pushes import Push, send_timers
+from .._signals import Stop, signals
+from .._work.consumer import Consumer
+from .._work.crew import Crew
+from .._work.options import BatchOptions, Plan, WorkOptions
+from .producer import Producer
+from .runner import Runner
+
+
+class AsyncRegent(BaseRegent):
+    """A client for asyncio, which several event loops can share.
+
+    `url` is a broker, or several to fail over between. Default: `REGENT_URL`, or the local broker.
+    """
+
+    def __init__(self, url: str | Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
+        # Users of the blocking client should not pay for importing aiohttp.
+        from .transport import Transport
+
+        super().__init__(url, options)
+        self._transport = Transport(self._api.ssl_context)
+        self._producer = Producer(self._api, self._transport.run)
+
+    @overload
+    def queue(self, name: str) -> "AsyncQueue[Any]": ...
+    @overload
+    def queue(self, name: str, payload: type[T]) -> "AsyncQueue[T]": ...
+    def queue(self, name: str, payload: type[T] | None = None) -> "AsyncQueue[T]":
+        """A queue whose payloads have the given type: a JSON type, a TypedDict, a dataclass or a Pydantic model."""
+        return AsyncQueue(self, name, payload)
+
+    async def request(self, method: str, path: str, body: object = None) -> Any:
+        """Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429."""
+        return await self._transport.run(self._request(method, path, body))
+
+    async def work(self, *workers: "AsyncWorker", stop: Stop | None = None, until_empty: bool = False) -> None:
+        """Runs several `queue.worker(...)` as `queue.work` runs one. They shut down together, also if one of them fails."""
+        if not all(isinstance(worker, AsyncWorker) for worker in workers):
+            raise TypeError("each argument of work must come from worker or batch_worker of a queue of AsyncRegent")
+        now = monotonic()
+        consumers = {worker._consumer(until_empty, now): worker._client._transport.run for worker in workers}
+        with signals.unless(stop) as shutdown:
+            await Runner(Crew(list(consumers), shutdown, now), consumers).run()
+
+    async def close(self) -> None:
+        await self._producer.flush()
+        await self._transport.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class AsyncWorker:
+    """A queue with its handler, for `regent.work`. Create it with `queue.worker` or `queue.batch_worker`."""
+
+    def __init__(self, client: AsyncRegent, plan: Plan) -> None:
+        self._client, self._plan = client, plan
+
+    def _consumer(self, until_empty: bool, now: float) -> Consumer:
+        api, plan = self._client._api, replace(self._plan, until_empty=True) if until_empty else self._plan
+        return Consumer(api, plan, partial(AsyncJob, api, self._client._transport.run), now)
+
+
+class AsyncQueue(BaseQueue[T]):
+    _client: AsyncRegent
+
+    async def declare(self, **options: float | str | timedelta) -> None:
+        """Creates the queue if necessary, and sets options such as `ordered=False, retry_delay="5s"`. The others keep their values."""
+        await self._client._transport.run(self._declare(options))
+
+    async def push(self, data: T, *, connection: object = None, **options: Unpack[MessageOptions]) -> PushResult:
+        """Pushes one message, in the transaction of `connection` if there is one. Concurrent pushes share a request."""
+        return (await self.push_many([self.message(data, **options)], connection=connection))[0]
+
+    async def push_many(self, messages: Iterable[T | Message[T]], *, connection: object = None) -> list[PushResult]:
+        """Pushes up to 100,000 payloads or prepared messages, and returns a result for each. Those without a key share one request."""
+        client, prepared = self._client, self._messages(messages)
+        if client._capture is not None:
+            return self._captured(prepared, connection)
+        if connection is not None:
+            await _sql.push(prepared).run_async(connection)
+            return _sql.staged(prepared)
+        push = Push(prepared, client._api.timeout)
+        if push.timers:
+            await client._transport.run(send_timers(client._api, push.timers))
+        if push.count:
+            await client._producer.send(self.name, push)
+        return push.results()
+
+    async def cancel(self, key: str, *, connection: object = None) -> None:
+        """Removes the message with this key unless it is already due, in the transaction of `connection` if there is one."""
+        check_key(key)
+        if connection is None or self._client._capture is not None:
+            await self._client._transport.run(self._cancel(key))
+        else:
+            await _sql.cancel(self.name, key).run_async(connection)
+
+    async def schedule(self, name: str, cron: str, data: T, **options: Unpack[ScheduleOptions]) -> None:
+        """Pushes `data` whenever the cron expression matches. It replaces the schedule of the same name, so it is safe at every start."""
+        await self._client._transport.run(self._schedule(name, cron, data, **options))
+
+    async def unschedule(self, name: str) -> None:
+        await self._client._transport.run(self._cancel(name))
+
+    def worker(self, handler: Callable[[AsyncJob[T]], Awaitable[object]], **options: Unpack[WorkOptions]) -> AsyncWorker:
+        """Prepares what `work` does, for `regent.work`."""
+        return AsyncWorker(self._client, Plan.of(self.name, self._payload, handler, options))
+
+    def batch_worker(self, handler: Callable[[list[AsyncJob[T]]], Awaitable[object]], **options: Unpack[BatchOptions]) -> AsyncWorker:
+        """Prepares what `work_batch` does, for `regent.work`."""
+        return AsyncWorker(self._client, Plan.of(self.name, self._payload, handler, options, is_batch=True))
+
+    async def work(
+        self, handler: Callable[[AsyncJob[T]], Awaitable[object]], *, stop: Stop | None = None, **options: Unpack[WorkOptions]
+    ) -> None:
+        """Runs jobs until it is cancelled, or the event `stop` is set. Without `stop`, SIGINT and SIGTERM stop it.
+
+        A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
+        broker refuses it.
+        """
+        await self._client.work(self.worker(handler, **options), stop=stop)
+
+    async def work_batch(
+        self, handler: Callable[[list[AsyncJob[T]]], Awaitable[object]], *, stop: Stop | None = None, **options: Unpack[BatchOptions]
+    ) -> None:
+        """Like `work`, but the handler receives a list of jobs. Raising fails all of them, and `job.fail` a single one."""
+        await self._client.work(self.batch_worker(handler, **options), stop=stop)

@@ -1,0 +1,102 @@
+import asyncio
+import io
+import socket
+import ssl
+import threading
+from collections.abc import AsyncGenerator
+from concurrent.futures import Future
+
+import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from .._api import Request, Response, Steps
+from .._message import T
+
+
+class Transport:
+    """Sends requests with aiohttp. Connections belong to an event loop, so each loop has a session, which is closed with it."""
+
+    def __init__(self, ssl_context: ssl.SSLContext | None) -> None:
+        self._ssl_context = ssl_context
+        self._sessions: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[None, None]]] = {}
+
+    async def close(self) -> None:
+        if entry := self._sessions.pop(asyncio.get_running_loop(), None):
+            await entry[1].aclose()
+
+    async def run(self, steps: Steps[T]) -> T:
+        answer: Response | Exception | None = None
+        while True:
+            try:
+                step = steps.send(answer)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            answer = await (self._send(step) if isinstance(step, Request) else asyncio.sleep(step))
+
+    async def _send(self, request: Request) -> Response | Exception:
+        session, broker = await self._session(), request.broker
+        try:
+            async with session.request(
+                request.method,
+                broker.url + request.path,
+                data=io.BytesIO(request.body) if request.body else None,
+                headers=request.headers,
+                timeout=aiohttp.ClientTimeout(request.seconds),
+                allow_redirects=False,
+                proxy=broker.proxy.url if broker.proxy else None,
+                proxy_headers=broker.proxy_headers or None,
+            ) as response:
+                text = await response.text("utf-8", "replace")
+                return Response(response.status, response.content_type, response.headers.get("Retry-After", ""), text)
+        except aiohttp.InvalidURL as error:
+            raise ValueError(f"url is invalid: {error}") from error
+        except (aiohttp.ClientError, OSError) as error:
+            return error
+
+    async def _session(self) -> aiohttp.ClientSession:
+        loop = asyncio.get_running_loop()
+        if (entry := self._sessions.get(loop)) and not entry[0].closed:
+            return entry[0]
+        for other in list(self._sessions):
+            if other.is_closed():
+                self._sessions.pop(other, None)
+        # With a limit on connections, the long polls of many workers could block their acks.
+        session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._ssl_context or True, resolver=Resolver()))
+        self._sessions[loop] = session, (closer := _close_with_loop(session))
+        await anext(closer)
+        return session
+
+
+async def _close_with_loop(session: aiohttp.ClientSession) -> AsyncGenerator[None, None]:
+    """A loop closes its unfinished generators when it shuts down. It has no other hook for that."""
+    try:
+        yield
+    finally:
+        await session.close()
+
+
+class Resolver(AbstractResolver):
+    """Looks up names in a thread of its own. Handlers can fill the loop's executor, which also stops when the main thread ends."""
+
+    async def resolve(self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET) -> list[ResolveResult]:
+        found: Future[list[ResolveResult]] = Future()
+        found.set_running_or_notify_cancel()
+
+        def look_up() -> None:
+            try:
+                rows, flags = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM), socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+                found.set_result(
+                    [
+                        ResolveResult(hostname=host, host=str(address[0]), port=port, family=kind, proto=proto, flags=flags)
+                        for kind, _, proto, _, address in rows
+                    ]
+                )
+            except Exception as error:
+                found.set_exception(error)
+
+        threading.Thread(target=look_up, name="regent-resolver", daemon=True).start()
+        return await asyncio.wrap_future(found)
+
+    async def close(self) -> None:
+        pass

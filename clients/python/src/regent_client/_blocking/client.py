@@ -1,0 +1,140 @@
+import os
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from time import monotonic
+from typing import Any, Self, Unpack, overload
+
+from .. import _sql
+from .._client import BaseQueue, BaseRegent, ClientOptions, ScheduleOptions
+from .._job import Job
+from .._message import Message, MessageOptions, PushResult, T, check_key
+from .._pushes import Push, send_timers
+from .._signals import Stop, signals
+from .._work.consumer import Consumer
+from .._work.crew import Crew
+from .._work.options import BatchOptions, Plan, WorkOptions
+from .producer import Producer
+from .runner import Runner
+from .transport import Transport
+
+
+class Regent(BaseRegent):
+    """A blocking client that threads, greenlets and forked processes can share. Closing it is optional.
+
+    `url` is a broker, or several to fail over between. Default: `REGENT_URL`, or the local broker.
+    """
+
+    def __init__(self, url: str | Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
+        super().__init__(url, options)
+        self._transport = Transport(self._api.ssl_context)
+        self._producers: dict[int, Producer] = {}
+
+    @property
+    def _producer(self) -> Producer:
+        """A forked child needs its own, because it inherits the locks of its parent without the threads that hold them."""
+        return self._producers.get(os.getpid()) or self._producers.setdefault(os.getpid(), Producer(self._api, self._transport))
+
+    @overload
+    def queue(self, name: str) -> "Queue[Any]": ...
+    @overload
+    def queue(self, name: str, payload: type[T]) -> "Queue[T]": ...
+    def queue(self, name: str, payload: type[T] | None = None) -> "Queue[T]":
+        """A queue whose payloads have the given type: a JSON type, a TypedDict, a dataclass or a Pydantic model."""
+        return Queue(self, name, payload)
+
+    def request(self, method: str, path: str, body: object = None) -> Any:
+        """Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429."""
+        return self._transport.run(self._request(method, path, body))
+
+    def work(self, *workers: "Worker", stop: Stop | None = None, until_empty: bool = False) -> None:
+        """Runs several `queue.worker(...)` as `queue.work` runs one. They shut down together, also if one of them fails."""
+        if not all(isinstance(worker, Worker) for worker in workers):
+            raise TypeError("each argument of work must come from worker or batch_worker of a queue of Regent")
+        now = monotonic()
+        consumers = {worker._consumer(until_empty, now): worker._client._transport for worker in workers}
+        with signals.unless(stop) as shutdown:
+            Runner(Crew(list(consumers), shutdown, now), consumers).run()
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Worker:
+    """A queue with its handler, for `regent.work`. Create it with `queue.worker` or `queue.batch_worker`."""
+
+    def __init__(self, client: Regent, plan: Plan) -> None:
+        self._client, self._plan = client, plan
+
+    def _consumer(self, until_empty: bool, now: float) -> Consumer:
+        api, plan = self._client._api, replace(self._plan, until_empty=True) if until_empty else self._plan
+        return Consumer(api, plan, partial(Job, api, self._client._transport.run), now)
+
+
+class Queue(BaseQueue[T]):
+    _client: Regent
+
+    def declare(self, **options: float | str | timedelta) -> None:
+        """Creates the queue if necessary, and sets options such as `ordered=False, retry_delay="5s"`. The others keep their values."""
+        self._client._transport.run(self._declare(options))
+
+    def push(self, data: T, *, connection: object = None, **options: Unpack[MessageOptions]) -> PushResult:
+        """Pushes one message, in the transaction of `connection` if there is one. Concurrent pushes share a request."""
+        return self.push_many([self.message(data, **options)], connection=connection)[0]
+
+    def push_many(self, messages: Iterable[T | Message[T]], *, connection: object = None) -> list[PushResult]:
+        """Pushes up to 100,000 payloads or prepared messages, and returns a result for each. Those without a key share one request."""
+        client, prepared = self._client, self._messages(messages)
+        if client._capture is not None:
+            return self._captured(prepared, connection)
+        if connection is not None:
+            _sql.push(prepared).run(connection)
+            return _sql.staged(prepared)
+        push = Push(prepared, client._api.timeout)
+        if push.timers:
+            client._transport.run(send_timers(client._api, push.timers))
+        if push.count:
+            client._producer.send(self.name, push)
+        return push.results()
+
+    def cancel(self, key: str, *, connection: object = None) -> None:
+        """Removes the message with this key unless it is already due, in the transaction of `connection` if there is one."""
+        check_key(key)
+        if connection is None or self._client._capture is not None:
+            self._client._transport.run(self._cancel(key))
+        else:
+            _sql.cancel(self.name, key).run(connection)
+
+    def schedule(self, name: str, cron: str, data: T, **options: Unpack[ScheduleOptions]) -> None:
+        """Pushes `data` whenever the cron expression matches. It replaces the schedule of the same name, so it is safe at every start."""
+        self._client._transport.run(self._schedule(name, cron, data, **options))
+
+    def unschedule(self, name: str) -> None:
+        self._client._transport.run(self._cancel(name))
+
+    def worker(self, handler: Callable[[Job[T]], object], **options: Unpack[WorkOptions]) -> Worker:
+        """Prepares what `work` does, for `regent.work`."""
+        return Worker(self._client, Plan.of(self.name, self._payload, handler, options))
+
+    def batch_worker(self, handler: Callable[[list[Job[T]]], object], **options: Unpack[BatchOptions]) -> Worker:
+        """Prepares what `work_batch` does, for `regent.work`."""
+        return Worker(self._client, Plan.of(self.name, self._payload, handler, options, is_batch=True))
+
+    def work(self, handler: Callable[[Job[T]], object], *, stop: Stop | None = None, **options: Unpack[WorkOptions]) -> None:
+        """Runs jobs in threads until the event `stop` is set. Without `stop`, a call in the main thread handles SIGINT and SIGTERM.
+
+        A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
+        broker refuses it.
+        """
+        self._client.work(self.worker(handler, **options), stop=stop)
+
+    def work_batch(self, handler: Callable[[list[Job[T]]], object], *, stop: Stop | None = None, **options: Unpack[BatchOptions]) -> None:
+        """Like `work`, but the handler receives a list of jobs. Raising fails all of them, and `job.fail` a single one."""
+        self._client.work(self.batch_worker(handler, **options), stop=stop)

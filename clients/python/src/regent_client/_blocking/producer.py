@@ -1,0 +1,59 @@
+import threading
+from collections import deque
+from time import monotonic
+
+from .._api import Api
+from .._pushes import Push, next_batch, remove_finished, send_batch
+from .transport import Transport
+
+
+class Producer:
+    """The pushes of one process. It has no thread: the caller that is first in a queue's line sends for those behind it."""
+
+    def __init__(self, api: Api, transport: Transport) -> None:
+        self._api, self._transport = api, transport
+        self._lock = threading.Lock()
+        self._lines: dict[str, deque[Push]] = {}
+        self._turns: dict[Push, threading.Event] = {}
+        self._callers: set[int] = set()
+
+    def send(self, queue: str, push: Push) -> None:
+        if (caller := threading.get_ident()) in self._callers:
+            # A signal handler or a log handler pushes within a push, and would wait for its own thread.
+            return self._transport.run(send_batch(self._api, [push]))
+        try:
+            self._callers.add(caller)
+            self._send_in_turn(queue, push)
+        finally:
+            self._leave(queue, push)
+            self._callers.discard(caller)
+
+    def _send_in_turn(self, queue: str, push: Push) -> None:
+        with self._lock:
+            turn = self._turns[push] = threading.Event()
+            line = self._lines.setdefault(queue, deque())
+            line.append(push)
+            is_first = len(line) == 1
+        if not is_first:
+            turn.wait()
+        if push.outcome is None:
+            with self._lock:
+                batch = next_batch(line)
+            self._transport.run(send_batch(self._api, batch))
+
+    def _leave(self, queue: str, push: Push) -> None:
+        """This also runs if the caller is interrupted, as by `gevent.Timeout`. The next caller then sends the rest again."""
+        with self._lock:
+            line = self._lines.get(queue, deque())
+            if line and line[0] is push:
+                if push.outcome is None:
+                    line.popleft()
+                for finished in remove_finished(line, monotonic()):
+                    self._turns[finished].set()
+                if line:
+                    self._turns[line[0]].set()
+                else:
+                    del self._lines[queue]
+            elif push in line:
+                line.remove(push)
+            self._turns.pop(push, None)

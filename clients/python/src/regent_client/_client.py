@@ -1,0 +1,123 @@
+"""What the blocking and the asyncio client have in common: their options, and the steps of their operations."""
+
+import re
+import ssl
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any, Generic, Protocol, TypedDict, Unpack
+from urllib.parse import quote
+
+from ._api import Api, Steps, read_any, read_object
+from ._json import encode
+from ._log import log
+from ._message import Message, MessageOptions, PushResult, T, milliseconds, timer
+from ._payload import check_round_trip
+from ._pushes import send_timers
+
+
+class ClientOptions(TypedDict, total=False):
+    token: str | Callable[[], str] | None
+    """A bearer token, or a quick function that is called for each request. Default: `REGENT_TOKEN`."""
+    headers: Mapping[str, str] | None
+    """Further HTTP headers, such as `x-queen-tenant`."""
+    timeout: float
+    """For how many seconds a request is retried. Default: 30."""
+    ssl_context: ssl.SSLContext | None
+    """For a private certificate authority, pass `ssl.create_default_context(cafile=...)`."""
+    message_headers: Callable[[], Mapping[str, str] | None] | None
+    """Returns headers for each pushed message, such as the current trace. It runs in the context of the caller."""
+
+
+class ScheduleOptions(TypedDict, total=False):
+    time_zone: str
+    partition: str
+    headers: Mapping[str, str] | None
+
+
+class Capture(Protocol):
+    """Takes the place of the broker for the pushes of a test."""
+
+    def _push(self, message: Message[Any]) -> None: ...
+    def _cancel(self, queue: str, key: str) -> None: ...
+
+
+class BaseRegent:
+    def __init__(self, url: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
+        rest = dict(options)
+        self._message_headers: Callable[[], Mapping[str, str] | None] | None = rest.pop("message_headers", None)
+        if not (self._message_headers is None or callable(self._message_headers)):
+            raise TypeError("message_headers must be a function that returns the headers")
+        self._api = Api(url, **rest)
+        self._capture: Capture | None = None
+
+    def _request(self, method: str, path: str, body: object) -> Steps[Any]:
+        if not path.startswith("/"):
+            raise ValueError("path must start with /")
+        method, path = method.upper(), quote(path, safe="%/?&=:@!$'()*+,;")
+        return self._api.send(method, path, None if body is None else encode(body), read_any, idempotent=method == "GET")
+
+    def _record(self, message: Message[Any]) -> None:
+        if self._capture is not None:
+            self._capture._push(message)
+
+
+class BaseQueue(Generic[T]):
+    def __init__(self, client: BaseRegent, name: str, payload: type[T] | None) -> None:
+        if not isinstance(name, str):
+            raise TypeError(f"the name of a queue must be a string, not {name!r}")
+        self.name, self._client, self._payload = name, client, payload
+
+    def message(self, data: T, **options: Unpack[MessageOptions]) -> Message[T]:
+        """Prepares a message for `push_many` or `job.ack_and_push`."""
+        if isinstance(data, Message):
+            raise TypeError("pass a prepared message to push_many, or its payload to push")
+        self._check(data)
+        if self._client._message_headers:
+            options["headers"] = {**(self._client._message_headers() or {}), **(options.get("headers") or {})}
+        message = Message(self.name, data, **options)
+        if self._client._capture is not None:
+            message._capture = self._client._record
+        return message
+
+    def _check(self, data: T) -> None:
+        # Without a payload type, a model may be meant only for readers in other languages.
+        if self._payload is not None:
+            check_round_trip(data)
+
+    def _messages(self, messages: Iterable[T | Message[T]]) -> list[Message[T]]:
+        is_model = hasattr(messages, "model_dump") and not hasattr(messages, "root")
+        if is_model or isinstance(messages, Mapping | str | bytes | bytearray):
+            raise TypeError(f"push_many takes a list of payloads, not a {type(messages).__name__}; use push for a single one")
+        return [one if isinstance(one, Message) else self.message(one) for one in messages]
+
+    def _captured(self, messages: list[Message[T]], connection: object) -> list[PushResult]:
+        # A test should see the errors of a real push.
+        encode([message.item for message in messages])
+        for message in messages:
+            self._client._record(message)
+        return [PushResult(message.item["transactionId"], "queued" if connection is None else "staged") for message in messages]
+
+    def _declare(self, options: Mapping[str, float | str | timedelta]) -> Steps[None]:
+        named = {
+            re.sub("_(.)", lambda match: match[1].upper(), name): f"{milliseconds(value)}ms" if isinstance(value, timedelta) else value
+            for name, value in options.items()
+        }
+        body = encode({"queue": self.name, "mode": "merge", "options": named})
+        if self._client._capture is None:
+            result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
+            for warning in result.get("warnings", ()):
+                log.warning("queue %s: %s", self.name, warning)
+
+    def _schedule(
+        self, name: str, cron: str, data: T, *, time_zone: str = "UTC", partition: str = "Default", headers: Mapping[str, str] | None = None
+    ) -> Steps[None]:
+        self._check(data)
+        operation = timer(Message(self.name, data, id=name, partition=partition, headers=headers).item)
+        if self._client._capture is None:
+            yield from send_timers(self._client._api, [{**operation, "timerKey": name, "repeat": {"cron": cron, "timeZone": time_zone}}])
+
+    def _cancel(self, key: str) -> Steps[None]:
+        if self._client._capture is None:
+            yield from send_timers(self._client._api, [{"op": "cancel", "queue": self.name, "timerKey": key}])
+        else:
+            self._client._capture._cancel(self.name, key)

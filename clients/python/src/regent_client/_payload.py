@@ -1,0 +1,144 @@
+"""Turns JSON into a queue's payload type, without importing Pydantic."""
+
+import dataclasses
+import functools
+import inspect
+import json
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from ._json import Json, Unreadable, encode
+
+
+def parse(kind: Any, data: Any) -> Any:
+    if isinstance(data, Unreadable):
+        raise ValueError(f"Python cannot parse the payload: {data.reason}")
+    if kind is None:
+        return data
+    if _is_dataclass(kind) and not isinstance(data, dict):
+        raise TypeError(f"the payload must be an object to become a {kind.__name__}, but is {type(data).__name__}")
+    return _build(kind, data)
+
+
+def check_round_trip(value: Any) -> None:
+    """Refuses a Pydantic object whose serializers and validators would give a worker other values."""
+    if not hasattr(value, "__pydantic_serializer__"):
+        return
+    sent, name, dump = encode(value), type(value).__name__, value.__pydantic_serializer__.to_python
+    try:
+        received = parse(type(value), json.loads(sent))
+    except ValueError as error:
+        raise ValueError(f"a worker could not read this {name} from its JSON: {error}") from error
+    # The JSON of equal sets can differ.
+    if encode(received) != sent and dump(received) != dump(value):
+        raise ValueError(f"this {name} would arrive with other values; check its aliases, serializers and validators")
+
+
+def _is_model(kind: Any) -> bool:
+    return hasattr(kind, "model_validate_json")
+
+
+def _is_dataclass(kind: Any) -> bool:
+    return hasattr(get_origin(kind) or kind, "__dataclass_fields__")
+
+
+def _build(kind: Any, data: Any) -> Any:
+    kind = _narrow(kind, data)
+    origin = get_origin(kind) or kind
+    if _is_model(kind):
+        return kind.model_validate_json(encode(_rename(kind, data)))
+    if _is_dataclass(kind) and isinstance(data, dict):
+        return _build_dataclass(origin, data)
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        # A newer producer may know more members.
+        return next((member for member in kind if member.value == data), data)
+    built = _map_items(kind, data, _build)
+    if isinstance(built, dict) and get_args(kind)[:1] == (int,):
+        return {int(key): value for key, value in built.items()}
+    return tuple(built) if origin is tuple and isinstance(built, list) else built
+
+
+def _build_dataclass(kind: Any, data: Json) -> Any:
+    """Ignores unknown fields, which a newer producer may have added."""
+    hints, parameters = _declaration(kind)
+    values = {name: value if value is None else _build(hints.get(name), value) for name, value in data.items()}
+    built = kind(**{name: value for name, value in values.items() if parameters is None or name in parameters})
+    for field in dataclasses.fields(kind):
+        if not field.init and field.name in values:
+            object.__setattr__(built, field.name, values[field.name])
+    return built
+
+
+@functools.lru_cache(maxsize=256)
+def _declaration(kind: Any) -> tuple[Json, set[str] | None]:
+    """The types of a dataclass's fields, and the keywords of its constructor unless it takes any."""
+    try:
+        hints = get_type_hints(kind)
+    except (NameError, TypeError):
+        hints = {field.name: field.type for field in dataclasses.fields(kind)}
+    parameters = inspect.signature(kind.__init__).parameters
+    return hints, None if any(one.kind is one.VAR_KEYWORD for one in parameters.values()) else set(list(parameters)[1:])
+
+
+def _rename(kind: Any, data: Any) -> Any:
+    """Moves each field of a model from the name under which Pydantic writes it to the name under which it reads it."""
+    if not isinstance(data, dict | list):
+        return data
+    kind = _narrow(kind, data)
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _rename(kind.model_fields["root"].annotation, data)
+    if not (_is_model(kind) and isinstance(data, dict)):
+        return _map_items(kind, data, _rename)
+    fields = {field.serialization_alias or name: (name, field) for name, field in kind.model_fields.items()}
+    renamed = {key: value for key, value in data.items() if key not in fields}
+    for key, (name, field) in fields.items():
+        if key not in data:
+            continue
+        alias = kind.model_config.get("validate_by_alias", True) and field.validation_alias or name
+        paths = [getattr(choice, "path", [choice]) for choice in getattr(alias, "choices", [alias])]
+        *parents, last = [key] if any(path[0] == key for path in paths) else paths[0]
+        target = renamed
+        for parent in parents:
+            target = target.setdefault(parent, {})
+        target.setdefault(last, _rename(field.annotation, data[key]))
+    return renamed
+
+
+def _map_items(kind: Any, data: Any, convert: Callable[[Any, Any], Any]) -> Any:
+    origin, arguments = get_origin(kind), get_args(kind)
+    if isinstance(data, dict) and len(arguments) == 2 and _extends(origin, Mapping):
+        return {key: convert(arguments[1], value) for key, value in data.items()}
+    if isinstance(data, list) and arguments and _extends(origin, Iterable):
+        by_position = origin is tuple and ... not in arguments and len(arguments) == len(data)
+        return [convert(arguments[index if by_position else 0], item) for index, item in enumerate(data)]
+    return data
+
+
+def _extends(kind: Any, base: type) -> bool:
+    return isinstance(kind, type) and issubclass(kind, base)
+
+
+def _narrow(kind: Any, data: Any) -> Any:
+    """Removes annotations, and chooses the member of a union that fits the data best."""
+    if get_origin(kind) is Annotated:
+        return _narrow(get_args(kind)[0], data)
+    if get_origin(kind) in (Union, UnionType):
+        return max((_narrow(member, data) for member in get_args(kind)), key=lambda member: _fit(member, data))
+    return kind
+
+
+def _fit(kind: Any, data: Any) -> float:
+    if kind is NoneType:
+        return 1 if data is None else -1
+    if not (isinstance(data, dict) and (_is_model(kind) or _is_dataclass(kind))):
+        return 0.9 if (get_origin(kind) or kind) is type(data) else 0
+    if _is_model(kind):
+        hints = {field.serialization_alias or name: field.annotation for name, field in kind.model_fields.items()}
+    else:
+        hints = _declaration(get_origin(kind) or kind)[0]
+    shared = hints.keys() & data.keys()
+    if any(get_origin(hints[name]) is Literal and data[name] not in get_args(hints[name]) for name in shared):
+        return 0
+    return (len(shared) + 1) / (len(hints.keys() | data.keys()) + 1)

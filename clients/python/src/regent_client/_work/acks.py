@@ -1,0 +1,86 @@
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from .._api import Api, read_rows
+from .._errors import UnavailableError
+from .._json import Json, encode, fitting
+from .._log import log
+from .exchange import Exchange
+from .lease import Lane
+from .options import Plan
+
+RETRY_SECONDS = 0.5
+# During a rolling upgrade, an ack can reach a broker of 0.5.0, whose results have no code.
+OLD_CODES = {"pool": "retryable", "ack flush failed": "retryable", "the tenant": "retryable", "already committed": "already_completed"}
+
+
+class Ack(NamedTuple):
+    json: str
+    lane: Lane
+    deadline: float
+    is_check: bool
+
+
+class Acks:
+    """Acks share requests, and one request is under way at a time, which keeps their order.
+
+    A check is a nack for a job that its handler has acknowledged. `checked` learns its code, which is None if the broker accepted it.
+    """
+
+    def __init__(self, api: Api, plan: Plan, checked: Callable[[Lane, str | None, float], None]) -> None:
+        self._api, self._plan, self._checked = api, plan, checked
+        self._waiting: deque[Ack] = deque()
+        self._sent: list[Ack] = []
+        self._retry_at = 0.0
+
+    def __len__(self) -> int:
+        return len(self._waiting) + len(self._sent)
+
+    def add(self, lane: Lane, delivery: Json, nack: Json | None, now: float, is_check: bool = False) -> None:
+        id, outcome = encode(delivery["transactionId"]), f',"keepLease":true,{encode(nack)[1:-1]}' if nack else ""
+        json = f'{{"transactionId":{id},"partitionId":"{delivery["partitionId"]}","leaseId":"{lane.lease.id}"{outcome}}}'
+        lane.lease.users += 1
+        self._waiting.append(Ack(json, lane, now + self._plan.lease_seconds, is_check))
+
+    def exchange(self, now: float) -> Exchange | None:
+        if self._sent or not self._waiting or now < self._retry_at:
+            return None
+        self._sent = [self._waiting.popleft() for _ in range(fitting(ack.json for ack in self._waiting))]
+        body = f'{{"consumerGroup":{encode(self._plan.group)},"acknowledgments":[{",".join([ack.json for ack in self._sent])}]}}'
+        read = read_rows(len(self._sent), "success")
+        return Exchange(self._api.send("POST", "/api/v1/ack/batch", body, read, "work", total=self._plan.lease_seconds), self._answered)
+
+    def _answered(self, answer: list[Json] | Exception, now: float) -> None:
+        sent, self._sent = self._sent, []
+        code = "retryable" if isinstance(answer, UnavailableError) else "rejected"
+        results = answer if isinstance(answer, list) else [{"success": False, "code": code, "error": str(answer)}] * len(sent)
+        again, errors = [], []
+        for ack, result in zip(sent, results, strict=True):
+            if (outcome := _code_of(result)) == "retryable":
+                again.append(ack)
+                continue
+            if outcome not in (None, "already_completed") and not ack.is_check:
+                errors.append(result["error"])
+            self._close(ack, outcome, now)
+        if again:
+            self._waiting.extendleft(reversed(again))
+            self._retry_at = now + RETRY_SECONDS
+            while self._waiting and self._waiting[0].deadline < now:
+                errors.append("the broker could not store them in time")
+                self._close(self._waiting.popleft(), "retryable", now)
+        if errors:
+            log.warning("%d acks were rejected, so their jobs may run again: %s", len(errors), errors[0])
+
+    def _close(self, ack: Ack, code: str | None, now: float) -> None:
+        ack.lane.lease.users -= 1
+        if ack.is_check:
+            self._checked(ack.lane, code, now)
+        elif code not in (None, "already_completed", "retryable"):
+            ack.lane.lost = True
+
+
+def _code_of(result: Json) -> str | None:
+    if result["success"]:
+        return None
+    return result.get("code") or next((code for text, code in OLD_CODES.items() if result["error"].startswith(text)), "rejected")

@@ -1,0 +1,313 @@
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from .._api import Api, read_object
+from .._errors import Cancelled, RegentError
+from .._job import BaseJob
+from .._json import Json, encode
+from .._log import log
+from .acks import Acks
+from .backlog import Backlog
+from .exchange import Exchange
+from .lease import Lane, Lease, has_repeated_ids
+from .options import Plan
+from .outcome import INTERRUPTED, NOT_COMMITTED, NOT_STARTED, nack_for
+from .pace import BATCH_MAX, Pace
+from .pops import Pops
+from .run import Run, WrongForm
+
+TICK_SECONDS = 0.1
+DECAY_SECONDS = 0.25
+# The pause after an empty pop that did not wait, as in pop maintenance mode.
+POLL_PAUSE_SECONDS = 0.5
+# Jobs that have waited this long for a slot are handed back to other workers.
+WAIT_MAX_SECONDS = 1
+# A pop this young may be about to return jobs, which would stay leased if it were cancelled.
+POP_GRACE_SECONDS = 1
+LAST_ACKS_SECONDS = 4
+# A handler counts as abandoned if it runs this much longer than its time limit.
+ABANDON_SECONDS = 1
+ABANDONED_MAX = 10
+
+
+class Consumer:
+    """The state of the work on one queue. A runner sends its `exchanges`, and calls the handler between `take` and `finish`."""
+
+    def __init__(self, api: Api, plan: Plan, make_job: Callable[[str, Json], BaseJob[Any]], now: float) -> None:
+        self.plan, self._api, self._make_job = plan, api, make_job
+        self.failure: BaseException | None = None
+        # When the latest pop began, if it found nothing.
+        self.empty_at = -math.inf
+        self._pace, self._backlog = Pace(plan.concurrency), Backlog()
+        self._pops, self._acks = Pops(api, plan), Acks(api, plan, self._checked)
+        self._leases: set[Lease] = set()
+        self._runs: set[Run] = set()
+        # Lanes that keep their slot until the broker has said whether a handler's own ack committed.
+        self._checking: set[Lane] = set()
+        self._timed_out: set[Run] = set()
+        self._abandoned: set[Run] = set()
+        self._pop: Exchange | None = None
+        self._renewals: list[Exchange] = []
+        self._popped_at = self._pop_after = self._ticked_at = self._decayed_at = now
+        # For how long the process has not run this worker since the latest pop began.
+        self._stalled = 0.0
+        self._holds_jobs = self._is_stopping = False
+        self._jobs_deadline = self._acks_deadline = math.inf
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._backlog or self._acks)
+
+    def exchanges(self, now: float) -> list[Exchange]:
+        self._tick_if_due(now)
+        if self._is_stopping:
+            self._wind_down(now)
+        wanted, self._renewals = self._renewals, []
+        if acks := self._acks.exchange(now):
+            wanted.append(acks)
+        if not (self._pop or self._is_stopping) and now >= self._pop_after and (batch := self._demand()):
+            self._pop, self._popped_at, self._stalled = Exchange(self._pops.send(batch), partial(self._popped, batch)), now, 0
+            wanted.append(self._pop)
+        return wanted
+
+    def holds_jobs(self, now: float) -> bool:
+        """Whether a late renewal must get out before another handler can block the process."""
+        self._tick_if_due(now)
+        return self._holds_jobs
+
+    def idle_seconds(self, now: float) -> float:
+        """How long the runner may sleep if nothing happens."""
+        due_in = self._backlog.due_at(self.plan.size, self.plan.wait) - now
+        return due_in if 0 < due_in < TICK_SECONDS else TICK_SECONDS
+
+    def startable(self, now: float) -> int:
+        """How many handlers could start now."""
+        plan, backlog = self.plan, self._backlog
+        wait = 0 if plan.until_empty and self.empty_at > -math.inf else plan.wait
+        if self._is_stopping or now < backlog.due_at(plan.size, wait):
+            return 0
+        return min(self._free_slots(), len(backlog.ready), max(backlog.jobs // plan.size, 1))
+
+    def take(self, now: float) -> Run | None:
+        parts = []
+        for lane, deliveries in self._backlog.take(self.plan.size, now) if self.startable(now) else ():
+            if deliveries:
+                parts.append((lane, [self._make_job(self.plan.queue, delivery) for delivery in deliveries]))
+            else:
+                self._release(lane, now)
+        if not parts:
+            return None
+        self._runs.add(run := Run(self.plan, parts, now))
+        return run
+
+    def finish(self, run: Run, raised: BaseException | None, now: float) -> None:
+        if run not in self._runs:
+            self._timed_out.discard(run)
+            self._abandoned.discard(run)
+            return
+        self._pace.record(now - run.started_at)
+        if isinstance(raised, WrongForm):
+            run.is_interrupted = True
+            self._fail(TypeError(*raised.args), now)
+        self._settle(run, raised, now)
+
+    def stop(self, now: float, is_urgent: bool = False) -> None:
+        self._is_stopping = True
+        self._jobs_deadline = min(self._jobs_deadline, now if is_urgent else now + self.plan.shutdown_seconds)
+
+    def has_stopped(self, now: float) -> bool:
+        if not self._is_stopping or self._pop or self._runs:
+            return False
+        return not self.is_busy or now > max(self._jobs_deadline, self._acks_deadline)
+
+    def interrupt_all(self, reason: str, now: float) -> None:
+        for run in list(self._runs):
+            run.interrupt(reason)
+            self._give_up(run, reason, now)
+
+    def _fail(self, error: BaseException, now: float) -> None:
+        self.failure = self.failure or error
+        self.stop(now)
+
+    def _free_slots(self) -> int:
+        return max(self.plan.concurrency - len(self._runs) - len(self._checking), 0)
+
+    def _demand(self) -> int:
+        free, waiting = self._free_slots(), len(self._backlog.ready)
+        if len(self._acks) > 3 * BATCH_MAX:
+            return 0
+        if self.plan.is_batch:
+            return free and max(min(self.plan.size - self._backlog.jobs, 1 if self._pace.singles else self.plan.size), 0)
+        return self._pace.batch(max(free - waiting, 0), max(waiting - free, 0))
+
+    def _popped(self, batch: int, popped: Json | Exception, now: float) -> None:
+        self._pop = None
+        if isinstance(popped, Exception):
+            if not isinstance(popped, Cancelled):
+                self._fail(popped, now)
+            return
+        if refusal := self._pops.inspect(popped):
+            self._fail(refusal, now)
+        deliveries = popped["messages"]
+        self.empty_at = -math.inf if deliveries else self._popped_at
+        if len(deliveries) < batch:
+            self._pace.decay()
+        if deliveries:
+            self._tick_if_due(now)
+            self._accept(Lease(popped["leaseId"], bool(self._pops.ordered), self.plan.lease_seconds, now, self._stalled), deliveries, now)
+        elif now - self._popped_at < self._pops.seconds / 2:
+            self._pop_after = now + POLL_PAUSE_SECONDS
+
+    def _accept(self, lease: Lease, deliveries: list[Json], now: float) -> None:
+        ambiguous = has_repeated_ids(deliveries)
+        self._leases.add(lease)
+        self._holds_jobs |= lease.holds_jobs(now)
+        self._pace.ordered = lease.ordered
+        self._pace.singles = len(deliveries) if ambiguous else max(self._pace.singles - 1, 0)
+        for lane in lease.split(deliveries):
+            if ambiguous or self._is_stopping:
+                self._acks.add(lane, lane.deliveries[0], NOT_STARTED, now)
+                lease.users -= 1
+            else:
+                self._backlog.add(lane)
+
+    def _settle(self, run: Run, raised: BaseException | None, now: float) -> None:
+        self._runs.remove(run)
+        for lane, jobs in reversed(run.parts):
+            if run.is_interrupted and lane.is_lost(now):
+                # The lease must expire. A `retry` ack that still arrived in time would hide this delivery from `max_deliveries`.
+                lane.deliveries.clear()
+            elif jobs[-1]._own_ack == "sql" and not lane.deliveries and run.has_succeeded(jobs, raised):
+                lane.lease.unchecked.append((lane, jobs))
+            else:
+                self._report(lane, jobs, raised, run.is_interrupted, now)
+            if lane.checks and lane.deliveries:
+                self._checking.add(lane)
+            else:
+                self._proceed(lane, now)
+
+    def _report(self, lane: Lane, jobs: list[BaseJob[Any]], raised: BaseException | None, is_interrupted: bool, now: float) -> None:
+        # A handler's own ack also covers the earlier jobs of its lane.
+        last = {job._own_ack: index for index, job in enumerate(jobs)}
+        for index in range(last.get("done", -1) + 1, len(jobs)):
+            job, in_sql = jobs[index], index <= last.get("sql", -1)
+            error: BaseException | str | None = raised if job.error is None else job.error
+            if error is None and in_sql:
+                error = NOT_COMMITTED
+            if error is None and not is_interrupted:
+                self._acks.add(lane, job._delivery, None, now)
+                continue
+            # An interrupted handler may have returned early, so its job is not complete.
+            nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, self.plan.retry_delay_ms(job.failures))
+            if job is jobs[-1]:
+                # This tells the broker that the later jobs of the partition have not started.
+                nack = {**nack, "started": True}
+            is_check = in_sql or index <= last.get("sent", -1)
+            self._acks.add(lane, job._delivery, nack, now, is_check)
+            lane.checks += is_check
+            if not is_check:
+                # The nack releases the rest of the lane.
+                if lane.deliveries:
+                    self._pace.decay()
+                return lane.deliveries.clear()
+
+    def _checked(self, lane: Lane, code: str | None, now: float) -> None:
+        lane.checks -= 1
+        if code is None:
+            log.warning("a job of queue %s is not complete, because its handler's own ack did not commit", self.plan.queue)
+        if code == "rejected":
+            lane.lost = True
+        elif code != "already_completed":
+            lane.deliveries.clear()
+        if not lane.checks and lane in self._checking:
+            self._checking.remove(lane)
+            self._proceed(lane, now)
+
+    def _proceed(self, lane: Lane, now: float) -> None:
+        # A long lane was taken for quick jobs. If they turn out slow, it must not keep other partitions waiting.
+        is_overlong = lane.length > self.plan.concurrency * self.plan.size and now - lane.lease.received_at > WAIT_MAX_SECONDS
+        if lane.deliveries and not is_overlong:
+            self._backlog.resume(lane)
+        else:
+            self._release(lane, now)
+
+    def _release(self, lane: Lane, now: float) -> None:
+        if lane.deliveries:
+            self._acks.add(lane, lane.deliveries[0], NOT_STARTED, now)
+        self._backlog.close(lane)
+
+    def _give_up(self, run: Run, reason: str, now: float) -> None:
+        for job in run.jobs:
+            job._given_up = reason
+        self._settle(run, TimeoutError(reason), now)
+
+    def _tick_if_due(self, now: float) -> None:
+        if now - self._ticked_at < TICK_SECONDS / 2:
+            return
+        self._stalled += max(now - self._ticked_at - 2 * TICK_SECONDS, 0)
+        self._ticked_at = now
+        # Waiting for a slow broker must not shrink the batches, which would load it even more.
+        if now - self._decayed_at >= DECAY_SECONDS:
+            self._decayed_at = now
+            if self._runs:
+                self._pace.decay()
+        if len(self._backlog.ready) > self._free_slots() * self.plan.size:
+            cutoff = now - WAIT_MAX_SECONDS - self.plan.wait
+            for lane in self._backlog.remove(lambda lane: lane.lease.received_at < cutoff and not lane.has_begun):
+                self._release(lane, now)
+        self._watch_leases(now)
+        self._watch_handlers(now)
+
+    def _watch_leases(self, now: float) -> None:
+        self._leases = {lease for lease in self._leases if lease.users and now < lease.expires_at}
+        self._holds_jobs = any([lease.holds_jobs(now) for lease in self._leases])
+        for lease in self._leases:
+            if lease.is_due(now):
+                while lease.unchecked:
+                    self._report(*lease.unchecked.pop(), None, False, now)
+                lease.renewing = True
+                path, body = f"/api/v1/lease/{lease.id}/extend", encode({"seconds": self.plan.lease_seconds})
+                steps = self._api.send("POST", path, body, read_object("success"), "work", total=lease.expires_at - now)
+                self._renewals.append(Exchange(steps, partial(self._renewed, lease, now)))
+
+    def _renewed(self, lease: Lease, sent_at: float, result: Json | Exception, _now: float) -> None:
+        if isinstance(result, Exception):
+            # The request was retried for as long as the lease lasts.
+            return
+        lease.renewing = False
+        if result["success"] and lease in self._leases:
+            lease.renewed(sent_at)
+        else:
+            lease.end()
+
+    def _watch_handlers(self, now: float) -> None:
+        limit = self.plan.timeout_seconds
+        for run in [run for run in self._timed_out if now - run.started_at > limit + ABANDON_SECONDS]:
+            log.warning("the handler of %s ignores its interruption, and was abandoned", run)
+            self._timed_out.remove(run)
+            self._abandoned.add(run)
+        if len(self._abandoned) > max(ABANDONED_MAX, self.plan.concurrency):
+            self._fail(
+                RegentError(f"{len(self._abandoned)} abandoned handlers of queue {self.plan.queue} still run; restart the process"), now
+            )
+        for run in list(self._runs):
+            if now - run.started_at > limit:
+                reason = f"the job exceeded its time limit of {limit:g} s (timeout_seconds)"
+                self._give_up(run, reason, now)
+                self._timed_out.add(run)
+                run.interrupt(reason)
+            elif not run.is_interrupted and run.has_lost_a_lease(now):
+                run.interrupt("its lease was lost")
+
+    def _wind_down(self, now: float) -> None:
+        if now >= self._jobs_deadline:
+            self.interrupt_all("the shutdown deadline has passed", now)
+        for lane in self._backlog.remove(lambda _: True):
+            self._release(lane, now)
+        if self._pop and now > self._popped_at + POP_GRACE_SECONDS:
+            self._pop.cancel()
+            self._pop = None
+        if not (self._pop or self._runs):
+            self._acks_deadline = min(self._acks_deadline, now + LAST_ACKS_SECONDS)

@@ -1,0 +1,109 @@
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Literal, Self, TypedDict
+
+from .._message import milliseconds
+
+DEFAULT_GROUP = "__QUEUE_MODE__"
+DELAY_MAX = timedelta(days=30)
+SIZE_MAX = 10_000
+Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
+
+
+class WorkOptions(TypedDict, total=False):
+    group: str | None
+    """Every group receives each message once. Default: the queue's default group."""
+    concurrency: int
+    """How many handlers run at a time. Default: 1."""
+    start: Literal["all", "new"]
+    """Whether a new, named group receives the messages that already exist. Default: `all`."""
+    lease_seconds: int
+    """How soon the jobs of a dead worker run again. A live worker renews its leases. Default: 30."""
+    shutdown_seconds: float
+    """How long running jobs may take to finish at shutdown. Default: 25."""
+    timeout_seconds: float | None
+    """After this time a handler is interrupted, and its job fails. Default: no limit."""
+    retry_delays: Sequence[float | timedelta] | None
+    """Seconds before each retry, if the queue has no `retry_delay`. The last repeats, and `[]` means none. Default: 2, 10, 50, ..."""
+    max_deliveries: int | None
+    """A job that loses its lease this often becomes a dead letter, unless the queue has its own limit. 0 means never. Default: 5."""
+    around: Around | None
+    """A function of the job, or of a batch's list of jobs, that returns a context manager in which the handler runs."""
+    until_empty: bool
+    """Return when no job is ready. Delayed jobs, and those that wait for a retry, stay in the queue."""
+    newest_only: bool
+    """Run only the newest job of each partition. It needs an ordered queue and a named group, whose first pop fixes the choice."""
+
+
+class BatchOptions(WorkOptions, total=False):
+    size: int
+    """The most jobs in a batch. Default: 100."""
+    wait: float | timedelta
+    """For how many seconds a job may wait for its batch to fill. Default: 0."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A queue with its handler and checked options."""
+
+    queue: str
+    payload: Any
+    handler: Callable[[Any], Any]
+    is_batch: bool = False
+    size: int = 1
+    wait: float = 0
+    group: str = DEFAULT_GROUP
+    concurrency: int = 1
+    start: str = "all"
+    lease_seconds: int = 30
+    shutdown_seconds: float = 25
+    timeout_seconds: float = math.inf
+    retry_delays: Sequence[float | timedelta] = (*(2 * 5**n for n in range(9)), DELAY_MAX)
+    max_deliveries: int = 5
+    around: Around | None = None
+    until_empty: bool = False
+    newest_only: bool = False
+
+    @classmethod
+    def of(cls, queue: str, payload: Any, handler: Callable[[Any], Any], options: Mapping[str, Any], is_batch: bool = False) -> Self:
+        """An option that is None has its default, because it usually comes from a variable that is not set."""
+        known = (BatchOptions if is_batch else WorkOptions).__annotations__
+        if unknown := options.keys() - known.keys():
+            raise TypeError(f"unknown option {min(unknown)}; a worker takes {', '.join(known)}")
+        given = {name: value for name, value in options.items() if value is not None and (name, value) != ("group", "")}
+        if isinstance(given.get("wait"), timedelta):
+            given["wait"] = given["wait"].total_seconds()
+        return cls(queue, payload, handler, is_batch, given.pop("size", 100 if is_batch else 1), **given)
+
+    def __post_init__(self) -> None:
+        if not callable(self.handler):
+            raise TypeError("the first argument of work must be the handler")
+        delays = self.retry_delays
+        for name, is_valid, expected in (
+            ("group", isinstance(self.group, str), "a string"),
+            ("start", self.start in ("all", "new"), "'all' or 'new'"),
+            ("concurrency", isinstance(self.concurrency, int) and self.concurrency > 0, "a positive integer"),
+            ("lease_seconds", isinstance(self.lease_seconds, int) and self.lease_seconds > 0, "a positive integer"),
+            ("max_deliveries", isinstance(self.max_deliveries, int) and self.max_deliveries >= 0, "an integer of 0 or more"),
+            ("size", isinstance(self.size, int) and 0 < self.size <= SIZE_MAX, f"an integer from 1 to {SIZE_MAX}"),
+            ("wait", _is_delay(self.wait), "from 0 seconds to 30 days"),
+            ("shutdown_seconds", isinstance(self.shutdown_seconds, int | float) and self.shutdown_seconds >= 0, "0 or more"),
+            ("timeout_seconds", isinstance(self.timeout_seconds, int | float) and self.timeout_seconds > 0, "a positive number"),
+            ("retry_delays", isinstance(delays, Sequence) and all(map(_is_delay, delays)), "a list of delays from 0 seconds to 30 days"),
+            ("around", self.around is None or callable(self.around), "a function that returns a context manager"),
+        ):
+            if not is_valid:
+                raise ValueError(f"{name} must be {expected}, not {getattr(self, name)!r}")
+        if self.newest_only and self.group == DEFAULT_GROUP:
+            raise ValueError("newest_only needs a named group")
+
+    def retry_delay_ms(self, failures: int) -> int:
+        return milliseconds(self.retry_delays[min(failures, len(self.retry_delays) - 1)]) if self.retry_delays else 0
+
+
+def _is_delay(value: object) -> bool:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return isinstance(seconds, int | float) and 0 <= seconds <= DELAY_MAX.total_seconds()

@@ -1,0 +1,38 @@
+"""What a worker reports about a job."""
+
+import traceback
+
+from .._errors import DeadLetter, RetryLater
+from .._json import Json
+
+INTERRUPTED: Json = {"status": "retry"}
+NOT_STARTED: Json = {"status": "retry", "started": False}
+NOT_COMMITTED = "the handler acknowledged the job in a transaction that did not commit"
+ERROR_LENGTH_MAX = 2000
+CAUSES_MAX = 8
+SEPARATOR = "; caused by "
+
+
+def nack_for(raised: BaseException | str, delay_ms: int) -> Json:
+    if isinstance(raised, RetryLater):
+        return {"status": "retry", "delayMs": raised.delay_ms}
+    error = raised if isinstance(raised, str) else describe(raised)
+    if isinstance(raised, DeadLetter):
+        return {"status": "dlq", "error": error}
+    return {"status": "failed", "error": error, **({"fallbackDelayMs": delay_ms} if delay_ms else {})}
+
+
+def describe(raised: BaseException) -> str:
+    """The error with its causes. Each gets a share of the length, so that a long wrapper cannot hide them."""
+    errors = [raised]
+    for error in errors:
+        cause = error.__cause__ if error.__suppress_context__ else error.__context__
+        for inner in (*(error.exceptions[:CAUSES_MAX] if isinstance(error, BaseExceptionGroup) else ()), cause):
+            if inner is not None and len(errors) < CAUSES_MAX**2 and not any(inner is seen for seen in errors):
+                errors.append(inner)
+    lines = ("".join(traceback.format_exception_only(one)).strip().removeprefix(f"{type(one).__module__}.") for one in errors)
+    texts = list(dict.fromkeys(lines))
+    del texts[CAUSES_MAX - 1 : -1]
+    share = (ERROR_LENGTH_MAX + len(SEPARATOR)) // len(texts) - len(SEPARATOR)
+    # PostgreSQL cannot store NUL or half of a surrogate pair.
+    return SEPARATOR.join(text[:share] for text in texts).replace("\0", "").encode(errors="replace").decode()

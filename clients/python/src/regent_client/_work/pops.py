@@ -1,0 +1,68 @@
+import math
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from .._api import Api, Response, Steps
+from .._errors import RegentError, RequestError
+from .._json import Json, decode_pop
+from .._log import log
+from .options import Plan
+
+POLL_SECONDS = 20
+# With `until_empty`, a pop waits just long enough for messages from SQL and from other brokers.
+DRAIN_POLL_SECONDS = 0.5
+
+
+class Pops:
+    """Builds a worker's pops, and checks that the broker serves them as asked."""
+
+    def __init__(self, api: Api, plan: Plan) -> None:
+        self._api, self._plan = api, plan
+        self.seconds = DRAIN_POLL_SECONDS if plan.until_empty else POLL_SECONDS
+        query = {
+            "consumerGroup": plan.group,
+            "subscriptionMode": plan.start,
+            "leaseSeconds": plan.lease_seconds,
+            "fallbackMaxDeliveries": int(plan.max_deliveries),
+            "timeout": int(self.seconds * 1000),
+            **({"conflation": "true"} if plan.newest_only else {}),
+        }
+        self._path = f"/api/v1/pop/queue/{quote(plan.queue, safe='')}?{urlencode(query, quote_via=quote)}&wait=true&details=true"
+        # The kind of the latest batch from a broker that reports it.
+        self.ordered: bool | None = None
+        self._warned: set[str] = set()
+
+    def send(self, batch: int) -> Steps[Any]:
+        path = f"{self._path}&batch={batch}&partitions={batch}"
+        # A test or a cron container must not hang in an outage.
+        total = self._api.timeout if self._plan.until_empty else math.inf
+        return self._api.send("GET", path, None, _read, "work", total=total, attempt=self.seconds + 10)
+
+    def inspect(self, popped: Json) -> RegentError | None:
+        """Returns the reason why the worker cannot go on, if there is one."""
+        plan, messages = self._plan, popped["messages"]
+        if messages and "ordered" in popped:
+            self.ordered = popped["ordered"]
+        elif messages and self.ordered is None:
+            return RegentError("the broker is too old: this client needs Regent 0.6.0 or newer to run a worker")
+        elif messages:
+            self._warn_once("a broker is older than Regent 0.6.0, and ignores retry_delays and max_deliveries")
+        if plan.newest_only and popped.get("conflationConflict"):
+            return RequestError(f"group {plan.group} has already read queue {plan.queue} without newest_only, so use a new group", 409)
+        if popped.get("conflation") and not plan.newest_only:
+            self._warn_once(f"group {plan.group} skips older jobs, because its first pop chose newest_only")
+        if popped.get("conflation") and any(one.get("skipped") and one["partition"] == "Default" for one in messages):
+            self._warn_once("newest_only skipped jobs in the partition Default, which all jobs without a partition share")
+        return None
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            log.warning("queue %s: %s", self._plan.queue, text)
+
+
+def _read(response: Response) -> Json:
+    popped: Json = {"messages": []} if response.status == 204 else decode_pop(response.text)
+    if not isinstance(popped["messages"], list) or (popped["messages"] and "leaseId" not in popped):
+        raise KeyError("messages")
+    return popped

@@ -1,0 +1,127 @@
+"""Tests without a broker: call a handler with a job made in the test, and assert what the code pushed."""
+
+import copy
+import threading
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, TypedDict, Unpack
+
+from ._client import BaseRegent
+from ._job import AsyncJob, BaseJob, Job
+from ._json import encode
+from ._message import Message, T
+
+__all__ = ["Pushed", "Pushes", "capture_pushes", "make_async_job", "make_job"]
+
+
+class Pushed(NamedTuple):
+    """A captured message. `delay` is in seconds."""
+
+    queue: str
+    data: Any
+    id: str
+    partition: str | None
+    headers: Mapping[str, str]
+    delay: float | None
+    run_at: datetime | None
+    key: str | None
+
+
+class Pushes(list[Pushed]):
+    """The captured messages, in the order of their calls."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.cancelled: list[tuple[str, str]] = []
+        """The queue and the key of each `cancel`."""
+
+    def _push(self, message: Message[Any]) -> None:
+        item = copy.deepcopy(message.item)
+        self.append(
+            Pushed(
+                queue=item["queue"],
+                data=item["payload"],
+                id=item["transactionId"],
+                partition=item.get("partition"),
+                headers=item.get("headers", {}),
+                delay=item["delayMs"] / 1000 if "delayMs" in item else None,
+                run_at=datetime.fromisoformat(item["deliverAt"]) if "deliverAt" in item else None,
+                key=item.get("timerKey"),
+            )
+        )
+
+    def _cancel(self, queue: str, key: str) -> None:
+        self.cancelled.append((queue, key))
+
+
+@contextmanager
+def capture_pushes(regent: BaseRegent) -> Iterator[Pushes]:
+    """Records the client's pushes and cancellations instead of sending them, even if their transaction rolls back.
+
+    `declare` and `schedule` do nothing meanwhile.
+    """
+    pushes, previous = Pushes(), regent._capture
+    regent._capture = pushes
+    try:
+        yield pushes
+    finally:
+        regent._capture = previous
+
+
+class _JobFields(TypedDict, total=False):
+    id: str
+    queue: str
+    partition: str
+    headers: Mapping[str, str]
+    attempt: int
+    failures: int
+    created_at: datetime
+
+
+def make_job(data: T, **fields: Unpack[_JobFields]) -> Job[T]:
+    """A job for a blocking handler. Its `ack` does nothing, and `capture_pushes` sees the messages of its `ack_and_push`."""
+    return _Job(data, fields)
+
+
+def make_async_job(data: T, **fields: Unpack[_JobFields]) -> AsyncJob[T]:
+    """Like `make_job`, for an asyncio handler."""
+    return _AsyncJob(data, fields)
+
+
+class _Job(Job[T]):
+    def __init__(self, data: T, fields: _JobFields) -> None:
+        _fill(self, data, fields)
+        self.lease_lost = threading.Event()
+
+    def ack(self, connection: object) -> None:
+        pass
+
+    def ack_and_push(self, *messages: Message[Any]) -> None:
+        _record(messages)
+
+
+class _AsyncJob(AsyncJob[T]):
+    def __init__(self, data: T, fields: _JobFields) -> None:
+        _fill(self, data, fields)
+
+    async def ack(self, connection: object) -> None:
+        pass
+
+    async def ack_and_push(self, *messages: Message[Any]) -> None:
+        _record(messages)
+
+
+def _fill(job: BaseJob[T], data: T, fields: _JobFields) -> None:
+    if unknown := fields.keys() - _JobFields.__annotations__.keys():
+        raise TypeError(f"a job has no field {min(unknown)}")
+    named = {"transactionId": fields.get("id", str(uuid.uuid4())), "createdAt": fields.get("created_at", datetime.now(UTC)).isoformat()}
+    BaseJob.__init__(job, fields.get("queue", "test"), {"data": data, "partition": "Default", "deliveryAttempt": 1, **fields, **named})
+
+
+def _record(messages: Sequence[Message[Any]]) -> None:
+    encode([message.item for message in messages])
+    for message in messages:
+        if message._capture:
+            message._capture(message)
