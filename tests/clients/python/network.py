@@ -1,0 +1,159 @@
+"""Trouble that passes, older brokers, and the ways to reach a broker."""
+
+import base64
+import contextlib
+import json
+import os
+import socket
+import socketserver
+import ssl
+import subprocess
+import tempfile
+import threading
+import traceback
+
+from bench import PORT, TIMEOUT, equal, logged, on_both_kinds, raises, trial
+from gateway import respond, unavailable
+from regent_client import RegentError, UnavailableError
+
+
+def page(status):
+    return lambda _forward: (status, 0, b"<h1>Back soon</h1>")
+
+
+def without_details(forward):
+    status, _, content = forward()
+    popped = json.loads(content)
+    del popped["ordered"]
+    for message in popped["messages"]:
+        del message["offset"], message["attempt"], message["failures"]
+    return respond(status, popped)(forward)
+
+
+@trial
+def a_worker_outlasts_the_pages_of_a_proxy(t):
+    gateway = t.gateway()
+    for route in ("pop", "ack"):
+        gateway.faults[route] += [page(404), page(200), page(302), respond(404, {"error": "no route"}), respond(200, {"status": "down"})]
+    gateway.faults["push"].append(page(200))
+    t.call(t.queue.push("a"))
+    t.complete()
+    equal(t.seen, ["a"])
+
+
+@trial
+def a_worker_outlasts_its_token_function(t):
+    hiccups = []
+
+    async def handle(job):
+        await t.note(job)
+        hiccups.extend([lambda: "expired", lambda: 1 / 0] * 2)
+
+    t.connect(token=lambda: hiccups.pop()() if hiccups else os.environ["REGENT_TOKEN"])
+    t.push("a1", "a2")
+    t.complete(handle)
+    equal(t.seen, ["a1", "a2"])
+
+
+@trial
+def failed_pops_do_not_move_pushes(t):
+    first, second = t.gateway(), t.gateway()
+    first.faults["pop"].append(unavailable)
+    t.connect([first.url, second.url])
+    t.push("a")
+    t.complete()
+    t.call(t.queue.push(1))
+    equal((len(first.seen("pop")), len(first.seen("push"))), (1, 1))
+
+
+@trial
+def a_password_is_sent_and_never_shown(t):
+    gateway = t.gateway()
+    gateway.faults["push"] += [page(502)] * 99
+    t.connect(gateway.url.replace("//", "//shop:open%2Fsesame@"), token="", timeout=3)
+    with raises(UnavailableError, "POST") as raised:
+        t.call(t.queue.push(1))
+    assert "sesame" not in "".join(traceback.format_exception(raised.exception) + logged)
+    equal(base64.b64decode(gateway.exchanges[0].authorization.split()[1]), b"shop:open/sesame")
+
+
+@on_both_kinds
+def an_old_broker_is_named_unless_a_new_one_was_met(t):
+    gateway = t.gateway()
+    gateway.faults["pop"] += [without_details, lambda forward: forward(), without_details]
+    t.push("a1", "a2")
+    with raises(RegentError, "needs Regent 0.6.0"):
+        t.work().result(TIMEOUT)
+    equal(t.seen, [])
+    t.complete()
+    equal((sorted(t.seen), t.has_logged("older than")), (["a1", "a2"], True))
+
+
+def relay(t, host, greet):
+    """Serves connections on a loopback address. `greet` returns the socket to relay, its target, and the first bytes to send there."""
+
+    def copy(source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
+
+    def serve(client, *_):
+        with contextlib.suppress(OSError):
+            client, address, first = greet(client)
+            with socket.create_connection(address) as upstream:
+                upstream.sendall(first)
+                threading.Thread(target=copy, args=[client, upstream], daemon=True).start()
+                copy(upstream, client)
+
+    server = t.cleanup.enter_context(socketserver.ThreadingTCPServer((host, 0), serve))
+    server.daemon_threads = True
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    t.cleanup.callback(server.shutdown)
+    return server.server_address
+
+
+def tls_front(t, host):
+    folder = t.cleanup.enter_context(tempfile.TemporaryDirectory())
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out ca -subj /CN=test -addext"
+    subprocess.run([*command.split(), f"subjectAltName=IP:{host}"], cwd=folder, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(f"{folder}/ca", f"{folder}/key")
+    return relay(t, host, lambda client: (context.wrap_socket(client, server_side=True), ("127.0.0.1", PORT), b"")), f"{folder}/ca"
+
+
+@trial
+def a_private_authority_is_trusted_on_request(t):
+    (host, port), authority = tls_front(t, "127.0.0.1")
+    t.connect(f"https://{host}:{port}")
+    with raises(UnavailableError, "CERTIFICATE_VERIFY_FAILED"):
+        t.call(t.regent.request("POST", "/api/v1/push", {}))
+    t.connect(f"https://{host}:{port}", ssl_context=ssl.create_default_context(cafile=authority))
+    t.call(t.queue.push("a"))
+    t.complete()
+    equal(t.seen, ["a"])
+
+
+@trial
+def the_proxy_variables_apply(t):
+    # The client always reaches 127.0.0.1 directly.
+    secure, authority = tls_front(t, "127.0.0.2")
+    plain = relay(t, "127.0.0.2", lambda client: (client, ("127.0.0.1", PORT), b""))
+
+    def greet(client):
+        head = client.recv(65536)
+        t.seen.append((head.split()[0], base64.b64encode(b"ann:secret") in head))
+        if not head.startswith(b"CONNECT"):
+            return client, plain, head
+        client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        return client, secure, b""
+
+    proxy = f"http://ann:secret@127.0.0.1:{relay(t, '127.0.0.1', greet)[1]}"
+    text = f"""
+        import os, ssl
+        for os.environ["no_proxy"] in ("", "127.0.0.2"):
+            for url in (None, "http://127.0.0.2:{plain[1]}", "https://127.0.0.2:{secure[1]}"):
+                run(AsyncRegent(url, ssl_context=ssl.create_default_context(cafile="{authority}")).queue(queue.name).push(1))
+    """
+    equal(t.program(text, http_proxy=proxy, https_proxy=proxy).wait(), 0)
+    equal((t.seen, t.depth()), ([(b"POST", True), (b"CONNECT", True)], 6))

@@ -1,0 +1,94 @@
+"""The client is a guest in someone's process."""
+
+import signal
+import time
+
+from bench import PORT, equal, trial, until
+
+
+@trial
+def a_handler_can_terminate_its_children(t):
+    t.push("a")
+    program = t.program("""
+        import multiprocessing, os, sys, time
+        async def handle(job):
+            print(os.waitstatus_to_exitcode(os.waitpid(os.fork() or sys.exit(3), 0)[1]), end=" ")
+            children = [multiprocessing.get_context("fork").Process(target=time.sleep, args=[20]) for _ in range(3)]
+            for child in children:
+                child.start()
+                child.terminate()
+            print([child.join() or child.exitcode for child in children])
+        run(queue.work(handle))
+    """)
+    equal(program.stdout.readline(), "3 [-15, -15, -15]\n")
+
+
+@trial
+def a_second_interrupt_hands_jobs_back(t):
+    t.declare(retry_limit=0)
+    t.push("a")
+    for sleep in ("time.sleep",) if t.blocking else ("time.sleep", "await asyncio.sleep"):
+        program = t.program(f"""
+            import asyncio, contextlib, time
+            async def handle(job):
+                print("started")
+                {sleep}(600)
+            with contextlib.suppress(KeyboardInterrupt):
+                run(queue.work(handle, shutdown_seconds=600, lease_seconds=600))
+        """)
+        equal(program.stdout.readline(), "started\n")
+        for _ in range(2):
+            # Signals that are pending together count as one.
+            time.sleep(2)
+            equal(program.poll(), None)
+            program.send_signal(signal.SIGINT)
+        equal(program.wait(), 0)
+        until(lambda: t.depth("ready") == 1)
+
+
+@trial
+def one_signal_stops_several_queues(t):
+    t.push("a")
+    program = t.program("""
+        import os, signal
+        async def handle(job):
+            os.kill(os.getpid(), signal.SIGTERM)
+        regent = AsyncRegent()
+        run(regent.work(queue.worker(handle), regent.queue(queue.name + ".idle").batch_worker(handle)))
+        assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    """)
+    equal((program.wait(), t.depth()), (0, 0))
+
+
+@trial
+def a_worker_outlives_the_main_thread(t):
+    t.push("a")
+    text = """
+        import threading
+        async def handle(job):
+            print(job.id)
+        threading.Thread(target=lambda: (threading.main_thread().join(), run(queue.work(handle)))).start()
+    """
+    equal(t.program(text, REGENT_URL=f"http://localhost:{PORT}").stdout.readline(), "a\n")
+
+
+@trial
+def a_client_fits_its_host(t):
+    """The asyncio client serves several loops without a warning. The blocking one starts no loop, which Django would notice."""
+    loops = """
+        import sys
+        sys.stderr = sys.stdout
+        for number in range(3):
+            run(queue.push(number))
+    """
+    greenlets = """
+        import gevent
+        from django.utils.asyncio import async_unsafe
+        first, *others = [gevent.spawn(queue.push, number, id=str(number)) for number in (0, 0, 1, 2)]
+        gevent.sleep(0)
+        first.kill()
+        gevent.joinall(others, raise_error=True)
+        async_unsafe(lambda: None)()
+    """
+    program = t.program(greenlets, "from gevent import monkey; monkey.patch_all()") if t.blocking else t.program(loops)
+    equal((program.stdout.read(), program.wait(), t.depth()), ("", 0, 3))

@@ -1,0 +1,99 @@
+"""A payload arrives as it was pushed, or is refused."""
+
+import enum
+import json
+import math
+import unittest
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import pydantic
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, PlainSerializer, RootModel, SecretBytes, SecretStr, create_model
+from regent_client import Regent
+from regent_client._json import Unreadable, decode_pop, encode
+from regent_client._payload import parse
+from regent_client.testing import capture_pushes
+
+
+class Flags(BaseModel, extra="forbid"):
+    written: int = Field(0, serialization_alias="Written")
+    read: int = Field(0, validation_alias="Read")
+    both: int = Field(0, alias="Both")
+    deep: int = Field(0, validation_alias=AliasChoices(AliasPath("x", "y"), "z"))
+
+
+class Size(enum.StrEnum):
+    LARGE = "large"
+
+
+@dataclass
+class Line:
+    size: Size
+
+
+@dataclass
+class Cart:
+    lines: dict[int, tuple[Line, ...]]
+    flags: Flags | None = None
+    total: int = field(default=0, init=False)
+
+
+FLAGS = Flags(written=1, Read=2, Both=3, z=4)
+
+
+def model(kind, value):
+    return create_model("Payload", value=(kind, ...))(value=value)
+
+
+class Payloads(unittest.TestCase):
+    def setUp(self):
+        self.regent = Regent("http://127.0.0.1")
+        self.pushes = self.enterContext(capture_pushes(self.regent))
+
+    def received(self, value):
+        self.regent.queue("q", type(value)).push(value)
+        return parse(type(value), json.loads(encode(self.pushes[-1].data)))
+
+    def test_aliases_stay_on_the_wire(self):
+        self.assertEqual(json.loads(encode(FLAGS)), {"Written": 1, "read": 2, "Both": 3, "deep": 4})
+        self.assertEqual(parse(Flags, {"written": 1, "Read": 2, "Both": 3, "x": {"y": 4}}), FLAGS)
+
+    def test_values_arrive_unchanged(self):
+        cart = Cart({7: (Line(Size.LARGE),)}, FLAGS)
+        cart.total = 2**63
+        revealed = model(Annotated[SecretStr, PlainSerializer(SecretStr.get_secret_value, when_used="json")], "key")
+        nested = model(dict[str, list[Line | Flags | None]], {"a": [FLAGS, None]})
+        for value in (FLAGS, cart, Cart({}), revealed, nested, RootModel[list[Flags]]([FLAGS]), model(datetime, datetime.now())):
+            self.assertEqual(repr(self.received(value)), repr(value))
+
+    def test_values_that_would_change_are_refused(self):
+        @pydantic.dataclasses.dataclass
+        class Aliased:
+            value: int = Field(0, alias="Value")
+
+        for value, reason in (
+            (model(SecretStr, "key"), "Payload.value is a secret"),
+            ({"in": model(list[SecretBytes], [b"key"])}, "secret"),
+            (model(Any, math.nan), "nan"),
+            (model(Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)], 5), "other values"),
+            (Aliased(Value=1), "other values"),
+        ):
+            with self.subTest(value):
+                self.assertRaisesRegex(ValueError, reason, self.received, value)
+
+    def test_a_dataclass_ignores_new_fields(self):
+        self.assertEqual(parse(Cart, {"lines": {"1": [{"size": "large", "new": 1}]}, "new": 1}), Cart({1: (Line(Size.LARGE),)}))
+
+    def test_push_many_refuses_a_single_payload(self):
+        for payload in ({"to": "ann"}, "ann", FLAGS):
+            self.assertRaisesRegex(TypeError, "list of payloads", self.regent.queue("q").push_many, payload)
+
+    def test_an_unclear_time_is_refused(self):
+        for options in ({"run_at": datetime.now()}, {"run_at": datetime.now(UTC), "delay": 1}, {"key": "k"}):
+            self.assertRaisesRegex(ValueError, "run_at", self.regent.queue("q").push, 1, **options)
+
+    def test_an_unreadable_payload_leaves_its_neighbours_intact(self):
+        tricky = {"id": "data", "data": {"data": ['"}],\\', 1]}, "headers": {"data": "{"}}
+        first, second = decode_pop(f'{{"messages":[{{"data":{"7" * 5000}}},{json.dumps(tricky)}]}}')["messages"]
+        self.assertEqual((type(first["data"]), second), (Unreadable, tricky))

@@ -1,0 +1,158 @@
+"""Pacing, leases and batching. The worker's decisions need no I/O, so these tests supply its time and its responses."""
+
+import json
+import logging
+import unittest
+from collections import deque
+
+from regent_client import Message, UnavailableError
+from regent_client._api import Api
+from regent_client._job import BaseJob
+from regent_client._json import BATCH_BYTES
+from regent_client._pushes import Push, next_batch, remove_finished
+from regent_client._work.consumer import Consumer
+from regent_client._work.lease import Lease
+from regent_client._work.options import Plan
+from regent_client._work.pace import BATCH_MAX, Pace
+
+logging.disable()
+
+
+def deliveries(*names):
+    return [
+        {"id": name, "transactionId": name, "partition": name[0], "partitionId": name[0], "offset": offset, "attempt": 1, "data": None}
+        for offset, name in enumerate(names)
+    ]
+
+
+class Pacing(unittest.TestCase):
+    def after(self, count, seconds, ordered):
+        pace = Pace(4)
+        pace.ordered = ordered
+        for _ in range(count):
+            pace.record(seconds)
+        return pace
+
+    def test_slow_jobs_are_taken_only_for_free_slots(self):
+        for ordered in (True, False):
+            self.assertEqual([self.after(50, 1, ordered).batch(free, 0) for free in (0, 3)], [0, 3])
+
+    def test_quick_jobs_are_taken_ahead_up_to_a_limit(self):
+        self.assertEqual([self.after(5000, 0.009, ordered).batch(1, 0) for ordered in (True, False)], [11, 45])
+        self.assertEqual(self.after(5000, 0, False).batch(4, 0), BATCH_MAX)
+        self.assertEqual(self.after(5000, 0, False).batch(0, 600), 0)
+
+    def test_batches_shrink_after_a_quiet_time(self):
+        pace = self.after(500, 0, False)
+        for _ in range(9):
+            pace.decay()
+        self.assertEqual(pace.batch(4, 0), 4)
+
+
+class Leases(unittest.TestCase):
+    def test_a_lane_is_a_partition_or_one_unordered_job(self):
+        for ordered, lengths in ((True, [2, 1]), (False, [1, 1, 1])):
+            self.assertEqual([lane.length for lane in Lease("l", ordered, 30, 0).split(deliveries("a1", "a2", "b"))], lengths)
+
+    def test_a_renewal_is_due_after_a_third(self):
+        lease = Lease("l", True, 30, 0)
+        self.assertEqual([lease.is_due(now) for now in (9, 11, 31)], [False, True, False])
+        lease.renewed(11)
+        self.assertEqual((lease.expires_at, lease.is_due(20)), (41, False))
+
+    def test_a_late_renewal_holds_jobs_briefly(self):
+        lease = Lease("l", True, 30, 0)
+        self.assertEqual([lease.holds_jobs(now) for now in (11, 20, 21, 23)], [False, True, True, False])
+
+    def test_a_response_that_waited_unread_is_renewed_first(self):
+        lease = Lease("l", True, 30, 100, stalled=20)
+        self.assertTrue(lease.is_due(100) and lease.holds_jobs(100))
+
+
+class Decisions(unittest.TestCase):
+    def holding(self, names, **options):
+        self.consumer = Consumer(Api("http://127.0.0.1"), Plan.of("q", None, print, options, "size" in options), BaseJob, 0)
+        self.consumer.exchanges(0)[0].done({"leaseId": "l", "ordered": True, "messages": deliveries(*names)}, 0)
+        return self.consumer
+
+    def acks(self, now, code=None):
+        for exchange in self.consumer.exchanges(now):
+            if (request := next(exchange.steps)).path.endswith("ack/batch"):
+                acks = json.loads(request.body)["acknowledgments"]
+                exchange.done([{"success": not code, "code": code, "error": "any text"}] * len(acks), now)
+                return [(ack["transactionId"], ack.get("status"), ack.get("started")) for ack in acks]
+        return []
+
+    def test_acks_share_a_request_and_are_repeated_in_order(self):
+        consumer = self.holding(["a1", "a2", "a3"])
+        consumer.finish(consumer.take(0), None, 0)
+        self.assertEqual(self.acks(0, "retryable"), [("a1", None, None)])
+        consumer.finish(consumer.take(0), OSError(), 0)
+        self.assertEqual((self.acks(0), self.acks(1)), ([], [("a1", None, None), ("a2", "failed", True)]))
+        self.assertFalse(consumer.is_busy)
+
+    def test_jobs_without_a_slot_are_handed_back(self):
+        self.holding("ab").take(0)
+        self.assertEqual((self.acks(0.5), self.acks(2)), ([], [("b", "retry", False)]))
+
+    def test_nothing_is_acknowledged_after_a_lost_lease(self):
+        run = self.holding(["a1", "a2"]).take(0)
+        self.acks(31)
+        self.consumer.finish(run, None, 32)
+        self.assertEqual((run.is_interrupted, self.acks(32), self.consumer.is_busy), (True, [], False))
+
+    def test_a_lane_goes_on_only_if_its_own_ack_committed(self):
+        for code in ("already_completed", None, "lease_lost", "rejected", "retryable"):
+            run = self.holding(["a1", "a2"]).take(0)
+            run.jobs[0]._begin_ack("sql")
+            self.consumer.finish(run, None, 0)
+            self.assertIsNone(self.consumer.take(0))
+            self.acks(0, code)
+            self.assertEqual(bool(self.consumer.take(0)), code == "already_completed")
+
+    def test_the_last_own_ack_is_checked_only_before_a_renewal(self):
+        consumer = self.holding("ab", concurrency=2)
+        run, _slow = consumer.take(0), consumer.take(0)
+        run.jobs[0]._begin_ack("sql")
+        consumer.finish(run, None, 0)
+        self.assertEqual((self.acks(1), self.acks(11)), ([], [("a", "failed", True)]))
+
+    def test_a_batch_starts_when_it_is_full_or_due(self):
+        consumer = self.holding("abc", size=2, wait=5, concurrency=2)
+        self.assertEqual([run and len(run.jobs) for run in map(consumer.take, (0, 4, 5))], [2, None, 1])
+
+    def test_a_partition_is_in_one_batch_at_a_time(self):
+        consumer = self.holding(["a1", "a2", "a3"], size=2, concurrency=2)
+        run = consumer.take(0)
+        self.assertIsNone(consumer.take(0))
+        consumer.finish(run, None, 0)
+        self.assertEqual([job.id for job in consumer.take(0).jobs], ["a3"])
+
+    def test_more_than_ten_abandoned_handlers_stop_the_worker(self):
+        for count in (10, 11):
+            consumer = self.holding("abcdefghijk"[:count], concurrency=10, timeout_seconds=0.2)
+            for now in (0, 0.3, 0.6, 5):
+                self.acks(now)
+                while consumer.take(now):
+                    pass
+            self.assertEqual("abandoned" in str(consumer.failure), count > 10)
+
+    def test_retry_delays(self):
+        for delays, expected in ((None, [2000, 10_000, 50_000, 2_592_000_000]), ([1, 3], [1000, 3000, 3000, 3000]), ([], [0] * 4)):
+            self.assertEqual(list(map(Plan.of("q", None, print, {"retry_delays": delays}).retry_delay_ms, (0, 1, 2, 999))), expected)
+
+    def test_a_bad_option_is_named(self):
+        for name, value in {"group": 1, "start": "x", "timeout_seconds": 0, "retry_delays": 5, "newest_only": True, "size": 2}.items():
+            self.assertRaisesRegex((TypeError, ValueError), name, Plan.of, "q", None, print, {name: value})
+
+
+class Pushes(unittest.TestCase):
+    def test_a_request_is_bounded_but_never_empty(self):
+        for size, count in ((1, 5), (BATCH_BYTES // 3, 2), (2 * BATCH_BYTES, 1)):
+            self.assertEqual(len(next_batch(deque([Push([Message("q", "x" * size)], 1)] * 5))), count)
+
+    def test_an_outage_also_fails_the_overdue_calls(self):
+        sent, overdue, fresh = line = deque(Push([Message("q", 1)], seconds) for seconds in (0, 0, 3600))
+        sent.outcome = UnavailableError("down")
+        self.assertEqual((remove_finished(line, overdue.deadline + 1), list(line)), ([sent, overdue], [fresh]))
+        self.assertRaises(UnavailableError, overdue.results)
