@@ -108,6 +108,7 @@ def an_ack_from_sql_needs_no_id_hash(t):
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
         partitions = "SELECT p.id FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id WHERE q.name = %s"
         assert connection.execute(f"DELETE FROM queen.log_txns WHERE partition_id IN ({partitions})", [t.name]).rowcount
+        connection.execute(f"UPDATE queen.log_partitions SET txns_start = last_offset + 1 WHERE id IN ({partitions})", [t.name])
     t.complete(handle, concurrency=3 if t.ordered else 1, lease_seconds=6)
     equal((sorted(t.seen), t.dead()), (["a1", "a1", "a2", "a3"], {}))
 

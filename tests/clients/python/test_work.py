@@ -95,6 +95,13 @@ class Decisions(unittest.TestCase):
         self.holding("ab").take(0)
         self.assertEqual((self.acks(0.5), self.acks(2)), ([], [("b", "retry", False)]))
 
+    def test_a_shutdown_ends_its_pop_before_it_hands_jobs_back(self):
+        consumer = self.holding("a", size=2, wait=60)
+        self.acks(0)
+        consumer.stop(0)
+        self.assertEqual([self.acks(now) for now in (0.5, 1.1, 1.2)], [[], [], [("a", "retry", False)]])
+        self.assertTrue(consumer.has_stopped(1.2))
+
     def test_nothing_is_acknowledged_after_a_lost_lease(self):
         run = self.holding(["a1", "a2"]).take(0)
         self.acks(31)

@@ -32,7 +32,7 @@ class Acks:
         self._api, self._plan, self._checked = api, plan, checked
         self._waiting: deque[Ack] = deque()
         self._sent: list[Ack] = []
-        self._retry_at = 0.0
+        self._send_at = 0.0
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._sent)
@@ -43,8 +43,11 @@ class Acks:
         lane.lease.users += 1
         self._waiting.append(Ack(json, lane, now + self._plan.lease_seconds, is_check))
 
+    def postpone(self, until: float) -> None:
+        self._send_at = max(self._send_at, until)
+
     def exchange(self, now: float) -> Exchange | None:
-        if self._sent or not self._waiting or now < self._retry_at:
+        if self._sent or not self._waiting or now < self._send_at:
             return None
         self._sent = [self._waiting.popleft() for _ in range(fitting(ack.json for ack in self._waiting))]
         body = f'{{"consumerGroup":{encode(self._plan.group)},"acknowledgments":[{",".join([ack.json for ack in self._sent])}]}}'
@@ -65,7 +68,7 @@ class Acks:
             self._close(ack, outcome, now)
         if again:
             self._waiting.extendleft(reversed(again))
-            self._retry_at = now + RETRY_SECONDS
+            self.postpone(now + RETRY_SECONDS)
             while self._waiting and self._waiting[0].deadline < now:
                 errors.append("the broker could not store them in time")
                 self._close(self._waiting.popleft(), "retryable", now)

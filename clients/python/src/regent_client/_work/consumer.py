@@ -306,6 +306,9 @@ class Consumer:
             self.interrupt_all("the shutdown deadline has passed", now)
         for lane in self._backlog.remove(lambda _: True):
             self._release(lane, now)
+        if self._pop:
+            # The open pop would take the jobs that acks release, and could be cancelled with them.
+            self._acks.postpone(now + TICK_SECONDS / 2)
         if self._pop and now > self._popped_at + POP_GRACE_SECONDS:
             self._pop.cancel()
             self._pop = None
