@@ -9,6 +9,7 @@
 //! progress. Deletions are recorded in `queen.retention_history`.
 
 mod age_scan;
+mod failures;
 pub mod report;
 pub mod upkeep;
 
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use metrics::{counter, gauge, histogram};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -33,6 +35,7 @@ use crate::store::retention::age_lists::{AgeList, Aged};
 use crate::store::retention::steps::{RULES, Step};
 use crate::supervisor::count_pass;
 use age_scan::AgeScan;
+use failures::Failures;
 
 /// The name of the lease in `queen.loop_leases` that lets only one broker run retention. Older broker versions use the
 /// name `retention` instead, and are prevented from acquiring that lease.
@@ -89,6 +92,17 @@ struct Progress {
     /// messages that must be checked against these hashes, and they need time to report that.
     hashes_at: Option<Instant>,
     scan: AgeScan,
+    /// Indexed by [`Aged`].
+    failures: [Mutex<Failures>; 2],
+}
+
+/// What the steps of one round of a sweep share.
+struct Round<'a> {
+    what: Aged,
+    deadline: Instant,
+    failures: &'a Mutex<Failures>,
+    /// The queues that get no further step in this round.
+    ended: Mutex<BTreeSet<QueueId>>,
 }
 
 /// What some steps have done, summed from their [`Step`] results.
@@ -169,7 +183,7 @@ impl Retention {
                 (progress.cleanup_at, has_backlog) = (None, true);
             }
         }
-        count_pass(LOOP, true);
+        count_pass(LOOP, progress.failures.iter().all(|failures| failures.lock().paused().is_empty()));
         Ok(Some(if has_backlog { Duration::ZERO } else { self.config.interval().min(CYCLE_MAX) }))
     }
 
@@ -203,21 +217,27 @@ impl Retention {
     /// just expired, and the sweep would otherwise continue forever in tiny steps.
     async fn sweep(&self, what: Aged, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<bool> {
         let (mut started, mut rows) = (None, 0);
+        let failures = &progress.failures[what as usize];
         loop {
-            let mut queues = self.store.due_queues(what, QUEUES_MAX).await?;
+            let paused = failures.lock().paused();
+            let mut queues = self.store.due_queues(what, QUEUES_MAX + paused.len() as i64).await?;
             if what == Aged::Segments {
                 let lag = queues.iter().map(|due| due.overdue).max().unwrap_or_default();
                 gauge!(names::RETENTION_LAG).set(lag.as_secs_f64());
             }
             let now = Instant::now();
             let elapsed = now.duration_since(*started.get_or_insert(now));
-            queues.retain(|due| due.overdue >= elapsed);
+            queues.retain(|due| due.overdue >= elapsed && !paused.contains(&due.queue));
             if queues.is_empty() || elapsed >= CYCLE_MAX {
                 return Ok(!queues.is_empty());
             }
             let due = self.store.due_lists(what, &queues, elapsed, self.config.due_max() as usize).await?;
-            let batches =
-                in_steps(due, STEP_PARTITIONS).into_iter().map(|lists| self.delete(what, lists, now + CYCLE_MAX));
+            let round = Round { what, deadline: now + CYCLE_MAX, failures, ended: Mutex::default() };
+            let (alone, together): (Vec<_>, Vec<_>) =
+                due.into_iter().partition(|list| failures.lock().goes_alone(list.queue));
+            let mut batches = in_steps(together, STEP_PARTITIONS);
+            batches.extend(alone.into_iter().map(|list| vec![list]));
+            let batches = batches.into_iter().map(|lists| self.delete(&round, lists));
             let mut batches = stream::iter(batches).buffer_unordered(usize::from(self.config.parallelism).max(1));
             let mut checked = 0;
             while let Some(totals) = batches.next().await {
@@ -238,22 +258,39 @@ impl Retention {
         }
     }
 
-    /// Runs steps until each partition in `lists` has been visited. After `deadline`, each queue gets only one more step,
-    /// so that the backlog of one queue does not delay the others.
-    async fn delete(&self, what: Aged, mut lists: Vec<AgeList>, deadline: Instant) -> BrokerResult<Totals> {
+    /// Runs steps until each partition in `lists` has been visited. After the round's deadline, each queue leads only one
+    /// more step, so that the backlog of one queue does not delay the others.
+    async fn delete(&self, round: &Round<'_>, mut lists: Vec<AgeList>) -> BrokerResult<Totals> {
         let mut totals = Totals::default();
-        while let Some(first) = lists.first().map(|list| list.queue) {
+        loop {
+            lists.retain(|list| !round.ended.lock().contains(&list.queue));
+            let Some(first) = lists.first().map(|list| list.queue) else { return Ok(totals) };
             self.store.limit_wal().await;
+            let rows_max = round.failures.lock().rows_max(first, self.config.batch_size);
             let started = Instant::now();
-            let step = self.store.delete_aged(what, &lists, self.config.batch_size).await?;
+            let step = match self.store.delete_aged(round.what, &lists, rows_max).await {
+                Ok(step) => step,
+                // An outage or a full disk is not the fault of a queue.
+                Err(error) if error.may_succeed_later() && !error.is_timeout() => return Err(error.into()),
+                Err(error) => {
+                    let queues: BTreeSet<QueueId> = lists.iter().map(|list| list.queue).collect();
+                    tracing::warn!(%error, ?queues, "a retention step failed; retrying each of its queues separately");
+                    round.failures.lock().failed(&queues, started.elapsed());
+                    round.ended.lock().extend(queues);
+                    return Ok(totals);
+                }
+            };
+            round.failures.lock().succeeded(first);
             histogram!(names::RETENTION_STEP_SECONDS).record(started.elapsed().as_secs_f64());
-            self.count(what, &step);
+            self.count(round.what, &step);
             totals.rows += step.rows.iter().sum::<i64>();
             totals.checked += step.checked;
             totals.relisted += step.relisted;
-            lists.retain(|list| step.unfinished.contains(&list.id) && (started < deadline || list.queue != first));
+            lists.retain(|list| step.unfinished.contains(&list.id));
+            if started >= round.deadline {
+                round.ended.lock().insert(first);
+            }
         }
-        Ok(totals)
     }
 
     fn count(&self, what: Aged, step: &Step) {

@@ -22,6 +22,8 @@ use crate::store::statement::compact;
 /// The most stored bytes that one step deletes. Its last row may exceed the limit. Large rows are slow to delete, because
 /// they have many TOAST chunks.
 const STEP_BYTES_MAX: i64 = 4 << 20;
+/// A step visits no further partition after this time, or after a quarter of the statement timeout.
+const STEP_READING_MAX: Duration = Duration::from_millis(500);
 
 /// The result of one statement that deletes expired data.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -151,6 +153,7 @@ impl Store {
                 .bind(STEP_BYTES_MAX)
                 .bind(LIST_MAX as i64)
                 .bind(RULES.as_slice())
+                .bind(STEP_READING_MAX.min(self.statement_max() / 4).as_secs_f64())
         };
         match what {
             Aged::Segments => step(DELETE_SEGMENTS.as_str()).fetch_one(&self.claims).timed("deleting segments").await,

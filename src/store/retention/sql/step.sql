@@ -4,7 +4,7 @@
 -- `steps.rs` fills in the names in braces, for segments or for hashes.
 --
 --   Per list:  $1 queue_ids int[]   $2 oldest_at timestamptz[]   $3 ids bigint[]
---   $4 rows_max bigint   $5 bytes_max bigint   $6 list_max bigint   $7 rule_names text[]
+--   $4 rows_max bigint   $5 bytes_max bigint   $6 list_max bigint   $7 rule_names text[]   $8 seconds_max float8
 WITH RECURSIVE taken AS MATERIALIZED (
   SELECT l.*, (sum(l.size) OVER (ORDER BY u.nth) - l.size)::int AS before
   FROM unnest($1::int[], $2::timestamptz[], $3::bigint[]) WITH ORDINALITY AS u (queue_id, oldest_at, id, nth),
@@ -16,9 +16,10 @@ WITH RECURSIVE taken AS MATERIALIZED (
 members AS MATERIALIZED (
   SELECT array_agg(m.id ORDER BY t.before + m.nth) AS ids FROM taken t, unnest(t.partition_ids) WITH ORDINALITY AS m (id, nth)),
 -- One row per visit. The offsets from `low` to before `high` have expired. `segments` and `messages` have one count per rule.
-visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, segments, messages, first_at, next_at, written_at) AS (
+-- A visit reads the position of every group, even if it deletes nothing, so the visits also end after `seconds_max`.
+visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, segments, messages, first_at, next_at, written_at, unread) AS (
   SELECT 0, $4::bigint, $5::bigint, NULL::bigint, NULL::int, NULL::uuid, NULL::float8, NULL::bigint, NULL::bigint,
-    NULL::bigint[], NULL::bigint[], NULL::timestamptz, NULL::timestamptz, NULL::timestamptz
+    NULL::bigint[], NULL::bigint[], NULL::timestamptz, NULL::timestamptz, NULL::timestamptz, NULL::bigint
   UNION ALL
   SELECT v.nth + 1, v.rows_left - expired.rows, v.bytes_left - expired.bytes, p.id, p.queue_id, p.tenant, p.seconds,
     p.low, expired.high, expired.segments, expired.messages, expired.first_at,
@@ -30,13 +31,22 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
         greatest(interval '1 hour', (SELECT s.partitions FROM queen.stats s WHERE s.queue_id = p.queue_id) * interval '3.6 milliseconds'),
         kept.created_at - p.aged_before, kept.created_at - p.waited_before)
       ELSE kept.created_at END,
-    least(p.last_write_at, now())
+    least(p.last_write_at, now()),
+    -- The expired messages that the slowest group has not finished. Without a group, all are unread.
+    CASE WHEN {kind} = 0 AND expired.segments[2] + expired.segments[3] > 0 THEN (
+      SELECT coalesce(max(greatest(expired.high - greatest(c.committed + 1, c.handed_out + 1, p.low), 0) + (
+        SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = p.id AND group_id = c.group_id
+          AND log_offset >= greatest(c.committed + 1, p.low) AND log_offset < expired.high)) FILTER (WHERE c.group_id IS DISTINCT FROM (
+        SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1)), expired.high - p.low)
+      FROM {positions} c) END
   FROM (
     SELECT nth, rows_left, bytes_left, CASE WHEN array_position(ids, ids[nth + 1]) > nth THEN ids[nth + 1] END AS id
-    FROM visits, members WHERE nth < cardinality(ids) AND rows_left > 0 AND bytes_left > 0 OFFSET 0) v
+    FROM visits, members WHERE nth < cardinality(ids) AND rows_left > 0 AND bytes_left > 0
+      AND (clock_timestamp() < (SELECT clock_timestamp() + make_interval(secs => $8)) OR nth = 0) OFFSET 0) v
   -- Finds nothing for a partition that was deleted, or already visited.
   LEFT JOIN LATERAL (
-    SELECT p.id, p.queue_id, p.{start} AS low, p.last_offset, p.last_write_at, q.tenant, least(q.completed, q.aged, q.waited) AS seconds,
+    SELECT p.id, p.queue_id, p.{start} AS low, p.log_start, p.last_offset, p.last_write_at, q.tenant,
+      least(q.completed, q.aged, q.waited) AS seconds,
       now() - make_interval(secs => q.completed) AS completed_before,
       now() - make_interval(secs => q.aged) AS aged_before,
       now() - make_interval(secs => q.waited) AS waited_before,
@@ -95,19 +105,11 @@ emptied AS (
 deleted AS MATERIALIZED (
   SELECT tenant, queue_id, rule, min(id) AS id, count(*) AS partitions, sum(segments[rule]) AS segments, sum(messages[rule]) AS messages
   FROM outcomes, generate_series(1, 3) AS rule WHERE NOT is_skipped AND segments[rule] > 0 GROUP BY tenant, queue_id, rule),
--- Reports the deleted messages that the slowest group had not finished. Without a group, all were unread.
 unread AS (
   INSERT INTO queen.unread_expiries (queue_id, messages, seconds)
-  SELECT o.queue_id, sum(u.messages), (SELECT least(aged, waited)
+  SELECT o.queue_id, sum(o.unread), (SELECT least(aged, waited)
     FROM (SELECT {periods} FROM queen.queues q WHERE q.id = o.queue_id) AS q (completed, aged, waited))
-  FROM outcomes o, LATERAL (SELECT * FROM queen.log_partitions WHERE id BETWEEN o.id AND o.id ORDER BY id DESC LIMIT 1) p,
-    LATERAL (
-      SELECT coalesce(max(greatest(o.high - greatest(c.committed + 1, c.handed_out + 1, o.low), 0) + (
-        SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = o.id AND group_id = c.group_id
-          AND log_offset >= greatest(c.committed + 1, o.low) AND log_offset < o.high)) FILTER (WHERE c.group_id IS DISTINCT FROM (
-        SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1)), o.high - o.low) AS messages
-      FROM {positions} c) u
-  WHERE {kind} = 0 AND NOT o.is_skipped AND o.segments[2] + o.segments[3] > 0 AND u.messages > 0 GROUP BY o.queue_id),
+  FROM outcomes o WHERE {kind} = 0 AND NOT o.is_skipped AND o.unread > 0 GROUP BY o.queue_id),
 history AS (
   INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages)
   SELECT tenant, queue_id, CASE WHEN partitions = 1 THEN id END, partitions, ($7::text[])[rule], messages FROM deleted WHERE {kind} = 0)
