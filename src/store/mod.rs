@@ -35,6 +35,7 @@
 //! - A broker that fires timers locks their rows without locking their names. Its search for due timers skips the rows
 //!   that are being changed.
 //! - Pops, retention, cleanup and removals skip locked rows, so they never wait for one row while they hold another.
+//!   The exception is that a removal waits up to 100 ms for a delivery.
 //! - An erasure skips locked partitions and cursors, and waits for other rows for at most 500 ms.
 //! - A push that stores staged messages locks cursors last, and shares an advisory lock with the registration of groups
 //!   (`staged/new_groups.rs`). Both continue without a lock after waiting 500 ms for it.

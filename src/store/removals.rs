@@ -203,7 +203,16 @@ impl Store {
     /// Deletes the next batch of rows left behind by a deleted queue or group. The commit is asynchronous, because a
     /// batch that is lost in a crash is simply deleted again.
     pub async fn remove_some(&self, removal: RemovalId, bounds: StepBounds) -> StoreResult<Removed> {
+        match self.remove_page(removal, bounds).await {
+            Err(error) if error.is_lock_timeout() => Ok(Removed::Busy),
+            removed => removed,
+        }
+    }
+
+    async fn remove_page(&self, removal: RemovalId, bounds: StepBounds) -> StoreResult<Removed> {
         let mut tx = self.claims.begin().timed("removing rows").await?;
+        // An open `queen.ack` locks deliveries without their cursor, and retention waits for this step.
+        sqlx::query("SET LOCAL lock_timeout = '100ms'").execute(&mut *tx).timed("removing rows").await?;
         let Some(page) = next_page(&mut tx, removal, bounds).await? else {
             let is_left: bool = sqlx::query_scalar("SELECT EXISTS (SELECT 1 FROM queen.removals WHERE id = $1)")
                 .bind(removal.0)
