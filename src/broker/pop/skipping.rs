@@ -101,10 +101,15 @@ impl Skipping {
     /// Periodically moves cursors past other groups' replayed dead letters, until `stop` is cancelled.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         let rounds = async {
+            let mut rows_max = CHECKED_MAX;
             loop {
-                let wait = self.check().await.unwrap_or_else(|error| {
+                let checked = self.check(rows_max).await;
+                let backoff = if rows_max > 1 { INTERVAL_MIN } else { INTERVAL_MAX };
+                // Each row costs a lookup per group, so the same statement could time out again.
+                rows_max = if checked.is_ok() { (2 * rows_max).min(CHECKED_MAX) } else { 1 };
+                let wait = checked.unwrap_or_else(|error| {
                     tracing::debug!(%error, "could not check the messages that were replayed for one group; will retry");
-                    INTERVAL_MAX
+                    backoff
                 });
                 tokio::time::sleep(INTERVAL_MIN).await;
                 let _ = tokio::time::timeout(wait.saturating_sub(INTERVAL_MIN), self.due.notified()).await;
@@ -114,10 +119,10 @@ impl Skipping {
     }
 
     /// Moves the cursors that have reached another group's replayed dead letter. Returns the time until the next check.
-    async fn check(&self) -> BrokerResult<Duration> {
+    async fn check(&self, rows_max: i64) -> BrokerResult<Duration> {
         let wait = self.store.next_group_replay_check().await?.unwrap_or(INTERVAL_MAX);
         if wait.is_zero() {
-            let skips = self.store.check_group_replays(CHECKED_MAX).await?;
+            let skips = self.store.check_group_replays(rows_max).await?;
             if !skips.is_empty() {
                 let cursors: Vec<_> = skips.iter().map(|skip| (skip.group, skip.partition)).collect();
                 self.store.seed_cursors(&cursors, SeedWait::Short).await?;

@@ -321,7 +321,15 @@ impl Statistics {
     /// Computes and saves the statistics of the small queues in `queues`, and defers the large ones to `scans`. Returns
     /// the number of partitions read and the number of queues saved.
     async fn sum_small(&self, scans: &mut Scans, queues: &[QueueId]) -> BrokerResult<(i64, i64)> {
-        let summed = self.store.sum_queues(queues, SMALL_PARTITIONS_MAX).await?;
+        let summed = match self.store.sum_queues(queues, SMALL_PARTITIONS_MAX).await {
+            // One queue with very many groups may be the cause, and would fail the same statement in every update.
+            Err(error) if error.is_timeout() => {
+                tracing::warn!(%error, "computing statistics timed out; continuing with one queue at a time");
+                scans.add(queues.iter().copied());
+                return Ok((0, 0));
+            }
+            summed => summed?,
+        };
         let partitions = summed.iter().map(|queue| queue.stats.sums.partitions).sum();
         let (large, small): (Vec<_>, Vec<_>) = summed.into_iter().partition(|queue| queue.is_large);
         scans.add(large.iter().map(|queue| queue.stats.queue));
