@@ -26,6 +26,7 @@ const BATCHES_MAX: usize = 16_384;
 const GROUPS_MAX: usize = 65_536;
 /// A lease is renewed at most this often.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
+const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 struct OpenBatch {
@@ -147,14 +148,27 @@ impl Pacing {
         }
     }
 
+    /// A parallel ack of the same batch can have its cursor locked, and renews nothing if it ends within
+    /// [`RENEWAL_INTERVAL`]. Skipped cursors are therefore tried again for that long. On an unordered queue, an ack locks
+    /// only messages that leave the lease.
     async fn renew(&self, lease: LeaseId) {
-        match self.ack.statements().extensions.call(Extension { lease, seconds: None }).await {
-            Ok(extended) => {
-                if let Some(left) = extended.expires_at.and_then(|at| (at - Utc::now()).to_std().ok()) {
-                    self.ack.extended(lease, &extended.partitions, Instant::now() + left);
+        let begun = Instant::now();
+        loop {
+            let is_last_attempt = lease.is_unordered() || begun.elapsed() > RENEWAL_INTERVAL;
+            let extended = match self.ack.statements().extensions.call(Extension { lease, seconds: None }).await {
+                Ok(extended) => extended,
+                Err(error) => {
+                    tracing::debug!(%error, "could not renew a lease after a partial ack");
+                    return;
                 }
+            };
+            if let Some(left) = extended.expires_at.and_then(|at| (at - Utc::now()).to_std().ok()) {
+                self.ack.extended(lease, &extended.partitions, Instant::now() + left);
             }
-            Err(error) => tracing::debug!(%error, "could not renew a lease after a partial ack"),
+            if !extended.is_locked || is_last_attempt {
+                return;
+            }
+            tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;
         }
     }
 
