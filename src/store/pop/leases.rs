@@ -66,9 +66,10 @@ impl Store {
     /// Deletes the rows of ended leases from `queen.leases`, up to `rows_max` per statement. Also deletes those in
     /// `queen.suspect_leases`, which a claim does only for its own group.
     ///
-    /// Two kinds of row in `queen.leases` stay while a cursor names their lease, for up to an hour after `expires_at`. The
-    /// next claim reads a list of one partition (`claim.sql`), and a renewal sets `expires_at` an hour ahead, whatever the
-    /// lease's duration. A row that has expired within its first hour was therefore never renewed.
+    /// Two kinds of row in `queen.leases` stay while a cursor names their lease, for up to an hour after `expires_at`, and
+    /// after that while the lease is live. The next claim reads a list of one partition (`claim.sql`), and an extension or
+    /// renewal keeps `expires_at` at least 59 minutes ahead, whatever the lease's duration. A row that has been expired for
+    /// a minute within its first hour was therefore never extended.
     pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<()> {
         loop {
             let deleted = sqlx::query(
@@ -93,7 +94,9 @@ impl Store {
             let deleted: Vec<Uuid> = sqlx::query_scalar(
                 "DELETE FROM queen.leases WHERE id IN ( \
                    SELECT id FROM queen.leases l WHERE id >= $3 AND id < $2 AND CASE \
-                     WHEN expires_at < clock_timestamp() - interval '1 hour' THEN true \
+                     WHEN expires_at < clock_timestamp() - interval '1 hour' THEN NOT EXISTS ( \
+                       SELECT FROM unnest(partition_ids) AS p (id), LATERAL (SELECT FROM queen.log_consumers \
+                         WHERE partition_id = p.id AND worker_id = l.id AND lease_expires_at > now() LIMIT 1) c) \
                      WHEN expires_at < clock_timestamp() - interval '1 minute' AND id >= $4 AND cardinality(partition_ids) > 1 THEN true \
                      ELSE NOT EXISTS (SELECT FROM unnest(partition_ids) AS p (id) WHERE queen.leased_group(p.id, l.id) IS NOT NULL) END \
                    ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED) RETURNING id",

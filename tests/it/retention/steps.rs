@@ -135,19 +135,21 @@ async fn one_statement_deletes_the_dead_letters_of_several_queues() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_purge_deletes_all_ended_leases_but_keeps_those_that_a_cursor_needs() {
     let broker = TestBroker::start().await;
-    for partition in ["suspect", "renewed"] {
+    for partition in ["suspect", "renewed", "long", "abandoned"] {
         broker.push_ids("q", partition, ["m"]).await;
         assert_eq!(broker.pop(&Pop::queue("q").group("g").all().partitions(1)).await.partition, partition);
     }
     let db = broker.stop_keeping_the_database().await;
-    // The ages are in minutes. A cursor names the first two leases.
+    // The ages are in minutes. A cursor names the leases that have a partition.
     db.execute(
         "WITH l AS (
            SELECT (lpad(to_hex((extract(epoch FROM now()) * 1000)::bigint - age * 60000), 12, '0') || '78008000000000000000')::uuid AS id,
-             coalesce(p.id, 0) AS partition_id, size, now() - make_interval(mins => expired) AS expires_at
-           FROM (VALUES ('suspect', 1, 11, 6), ('renewed', 2, 70, 6), ('', 1, 12, 6), ('', 2, 13, 6), ('', 2, 14, -46))
+             coalesce(p.id, 0) AS partition_id, v.name, size, now() - make_interval(mins => expired) AS expires_at
+           FROM (VALUES ('suspect', 1, 11, 6), ('renewed', 2, 70, 6), ('', 1, 12, 6), ('', 2, 13, 6), ('', 2, 14, -46),
+               ('long', 2, 300, 70), ('abandoned', 2, 301, 70))
              AS v (name, size, age, expired) LEFT JOIN queen.log_partitions p ON p.name = v.name),
-         held AS (UPDATE queen.log_consumers c SET worker_id = l.id FROM l WHERE c.partition_id = l.partition_id)
+         held AS (UPDATE queen.log_consumers c SET worker_id = l.id,
+           lease_expires_at = CASE l.name WHEN 'long' THEN now() + interval '1 hour' ELSE l.expires_at END FROM l WHERE c.partition_id = l.partition_id)
          INSERT INTO queen.leases SELECT id, array_fill(partition_id, ARRAY[size]), expires_at FROM l",
     )
     .await;
@@ -157,8 +159,8 @@ async fn one_purge_deletes_all_ended_leases_but_keeps_those_that_a_cursor_needs(
     .await;
     let store = db.store().await;
     store.purge_leases(2).await.unwrap();
-    let sql = "SELECT id IN (SELECT worker_id FROM queen.log_consumers) FROM queen.leases";
-    assert_eq!(sqlx::query_scalar::<_, bool>(sql).fetch_all(&db.pool).await.unwrap(), [true; 2]);
+    let sql = "SELECT coalesce(name, '') FROM queen.leases LEFT JOIN queen.log_partitions p ON p.id = partition_ids[1] ORDER BY 1";
+    assert_eq!(sqlx::query_scalar::<_, String>(sql).fetch_all(&db.pool).await.unwrap(), ["long", "renewed", "suspect"]);
     assert_eq!(db.row_counts().await["suspect_leases"], 0);
     store.close().await;
 }
