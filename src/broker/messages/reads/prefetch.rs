@@ -10,7 +10,7 @@ use crate::ids::PartitionId;
 use crate::store::messages::segments::Span;
 use crate::store::pop::prefetch::{BYTES_PER_MESSAGE, BYTES_PER_RANGE, Prefetched};
 
-/// A claim that could return more returns nothing, because the transfer would delay the pops behind it.
+/// A claim that would have to reserve memory for more payload than this returns no messages.
 const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
 /// What a claim needs in order to return messages. Keep it until the statement has ended.
