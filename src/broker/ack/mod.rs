@@ -45,7 +45,7 @@ use crate::broker::statistics::consumers::ConsumerWatch;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::config::{Config, FusionConfig};
-use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
+use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TransactionHash};
 use crate::spans;
 use crate::store::Store;
 use crate::store::pop::claims::Exhausted;
@@ -263,6 +263,18 @@ impl AckPipeline {
     /// Returns the service that finds messages by transaction id. All its users share one concurrency limit.
     pub fn search(&self) -> Search {
         self.inner.search.clone()
+    }
+
+    /// Removes the messages that the slow path has acknowledged from a registered unordered lease. `None` drops the lease.
+    pub(in crate::broker) fn resolved_messages(
+        &self,
+        partition: PartitionId,
+        lease: LeaseId,
+        acked: Option<Vec<TransactionHash>>,
+    ) {
+        if let Some(registry) = &self.inner.registry {
+            registry.resolved(partition, registry::partition::Resolved { lease, acked });
+        }
     }
 
     /// Drops the group's registered lease on this partition, after a seek or deletion has ended the lease.

@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream};
 
 use super::plan::{Fate, NamedAck};
 use super::{Unordered, announcements};
+use crate::broker::ack::outcome::Change;
 use crate::broker::ack::plan::{Call, ItemGroup};
 use crate::broker::ack::resolve::Settled;
 use crate::broker::ack::statements::PER_CALLER_MAX;
@@ -77,6 +78,11 @@ impl Unordered {
             }
         };
         self.ack.record_resolved(started.elapsed());
+        for (group, Settled { results, .. }) in open.iter().zip(&settled) {
+            let continues = results.iter().all(|result| result.outcome.is_ok() && !result.lease_released);
+            let acked = continues.then(|| group.items(call).filter_map(|item| item.transaction).collect());
+            self.ack.resolved_messages(group.partition, lease, acked);
+        }
         done.extend(open.into_iter().zip(settled));
         done
     }
@@ -103,7 +109,10 @@ impl Unordered {
             let changes = Arc::new(plan.changes);
             let written = self.ack.statements().change_deliveries(&changes).await;
             if !matches!(written, Ok(Some(_))) {
-                announcements(&changes).for_each(|(partition, change)| self.ack.settled(partition, change));
+                // The caller updates the registered lease.
+                for (partition, change) in announcements(&changes) {
+                    self.ack.settled(partition, Change { holder: None, ..change });
+                }
             }
             *in_doubt |= matches!(written, Err(StoreError::OutcomeUnknown { .. }));
             match written {

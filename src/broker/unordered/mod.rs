@@ -24,7 +24,7 @@ use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::Store;
 use crate::store::messages::segments::Span;
 use crate::store::unordered::changes::DeliveryChanges;
-use crate::store::unordered::leases::Unacked;
+use crate::store::unordered::leases::{LeaseRead, Unacked};
 
 /// Finishes and releases the leased messages of unordered queues. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ impl Unordered {
     /// Dead-letters the messages that a pop has found to have reached `maxDeliveries`, and has put under `lease`. If
     /// this fails, that lease expires and another pop finds them again.
     async fn give_up(&self, lease: LeaseId) -> BrokerResult<()> {
-        let messages = self.store.leased_messages(&[lease]).await?;
+        let messages = self.store.leased_messages(&[LeaseRead::whole(lease)]).await?;
         let mut rest = messages.as_slice();
         while let Some(first) = rest.first() {
             let plan = self.plan_exhausted(rest).await?;

@@ -18,7 +18,10 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::ack::letters::FiledLetter;
 use crate::store::unordered::changes::{Action, DeliveryChanges};
-use crate::store::unordered::leases::LeasedMessage;
+use crate::store::unordered::leases::{LeaseRead, LeasedMessage};
+
+/// A request with more pairs of a lease and an ack reads its leases whole.
+const NAMED_MAX: usize = 1024;
 
 /// One ack item. If it has no lease id, it may name a message of any lease of its request.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +63,7 @@ type Holder<'a> = (PartitionId, &'a str, Option<Uuid>);
 
 impl Unordered {
     pub async fn plan(&self, leases: &[LeaseId], acks: &[NamedAck<'_>]) -> BrokerResult<Plan> {
-        let mut messages = self.ack.statements().messages.call(MessagesOf(leases.into())).await?;
+        let mut messages = self.ack.statements().messages.call(messages_for(leases, acks)).await?;
         messages.retain(|message| message.is_live);
         let mut segment = None;
         let partitions: HashSet<PartitionId> = acks.iter().map(|ack| ack.partition).collect();
@@ -95,7 +98,7 @@ impl Unordered {
                 found.and_then(|found| if found.len() > 1 { Some(found.remove(0)) } else { found.first().copied() });
             if let Some(nth) = target {
                 // After a nack, the published clients skip the rest of that partition, and go on with the others.
-                if signal_of(item).is_some() && !item.keeps_lease {
+                if releases_partition(item) {
                     ended.insert((*partition, messages[nth].key.lease_id));
                 }
                 let strongest = deciding.entry(nth).or_insert(item);
@@ -179,6 +182,23 @@ impl Unordered {
         plan.changes.letters.push(FiledLetter { partition, retry_count: message.failures, letter });
         Ok(true)
     }
+}
+
+/// Returns the read of the messages that decide these acks.
+fn messages_for(leases: &[LeaseId], acks: &[NamedAck<'_>]) -> MessagesOf {
+    if leases.len() * acks.len() > NAMED_MAX {
+        return MessagesOf(leases.iter().copied().map(LeaseRead::whole).collect());
+    }
+    let read = |&lease: &LeaseId| {
+        let own = acks.iter().filter(|ack| ack.item.lease.id().is_none_or(|id| id == lease));
+        let named = own.map(|ack| (ack.partition, ack.item.transaction.filter(|_| !releases_partition(ack.item))));
+        LeaseRead { lease, named: named.collect() }
+    };
+    MessagesOf(leases.iter().map(read).collect())
+}
+
+fn releases_partition(item: &AckItem) -> bool {
+    signal_of(item).is_some() && !item.keeps_lease
 }
 
 fn signal_of(item: &AckItem) -> Option<Signal> {

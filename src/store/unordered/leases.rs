@@ -1,16 +1,25 @@
 //! Reads and releases leases on unordered queues, and finishes their messages by offset.
 
+use std::sync::LazyLock;
+
 use uuid::Uuid;
 
 use super::DURING;
 use super::changes::DeliveryKey;
-use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::Store;
 use crate::store::ack::advances::{OnLocked, PositionalAdvance};
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::Span;
-use crate::store::statement::sql_file;
+use crate::store::statement::{compact, sql_file, variant};
+
+/// Reading this many messages that no ack names costs about as much as searching for the named ones.
+const UNNAMED_MAX: usize = 64;
+
+static READ_SQL: LazyLock<[String; 2]> = LazyLock::new(|| {
+    [false, true].map(|is_named| compact(&variant(include_str!("sql/read_leases.sql"), &[("named", is_named)])))
+});
 
 /// An unfinished message of a lease, with the retry options of its queue.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -35,6 +44,34 @@ pub struct LeasedMessage {
     pub is_awaited: bool,
 }
 
+/// What to read of one lease. The result may have more messages.
+#[derive(Clone, Debug)]
+pub struct LeaseRead {
+    pub lease: LeaseId,
+    /// One entry per ack. Without a hash it asks for the whole partition, and an empty list asks for the whole lease.
+    pub named: Vec<(PartitionId, Option<TransactionHash>)>,
+}
+
+impl LeaseRead {
+    pub fn whole(lease: LeaseId) -> LeaseRead {
+        LeaseRead { lease, named: Vec::new() }
+    }
+
+    /// A lease with fewer messages is read whole.
+    fn rows_max(&self) -> i64 {
+        if self.named.is_empty() { i32::MAX.into() } else { (UNNAMED_MAX + 2 * self.named.len()) as i64 }
+    }
+
+    /// Adds what another read of the same lease asks for.
+    pub fn merge(&mut self, other: &LeaseRead) {
+        if self.named.is_empty() || other.named.is_empty() {
+            self.named.clear();
+        } else {
+            self.named.extend(&other.named);
+        }
+    }
+}
+
 /// Why messages leave a lease without being named by an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unacked {
@@ -49,10 +86,33 @@ pub enum Unacked {
 }
 
 impl Store {
-    /// Returns the unfinished messages of these leases, sorted by partition and offset.
-    pub async fn leased_messages(&self, leases: &[LeaseId]) -> StoreResult<Vec<LeasedMessage>> {
-        let leases: Vec<Uuid> = leases.iter().map(|lease| lease.0).collect();
-        sqlx::query_as(sql_file!("read_leases")).bind(leases).fetch_all(&self.pool).timed(DURING).await
+    /// Returns unfinished messages of distinct leases, sorted by partition and offset. If a lease has live messages in a
+    /// partition besides the named ones, the lowest of them is included.
+    pub async fn leased_messages(&self, reads: &[LeaseRead]) -> StoreResult<Vec<LeasedMessage>> {
+        let [whole, named] = &*READ_SQL;
+        let (leases, rows_max): (Vec<Uuid>, Vec<i64>) =
+            reads.iter().map(|read| (read.lease.0, read.rows_max())).unzip();
+        let query = sqlx::query_as(whole.as_str()).bind(&leases).bind(rows_max.iter().sum::<i64>());
+        let messages: Vec<LeasedMessage> = query.fetch_all(&self.pool).timed(DURING).await?;
+        if !messages.is_empty() {
+            return Ok(messages);
+        }
+        let (mut bounds, mut partitions, mut hashes) = (vec![0_i32], Vec::new(), Vec::new());
+        for read in reads {
+            partitions.extend(read.named.iter().map(|(partition, _)| partition.0));
+            hashes.extend(read.named.iter().map(|(_, hash)| hash.map(TransactionHash::to_bytes)));
+            bounds.push(partitions.len() as i32);
+        }
+        sqlx::query_as(named.as_str())
+            .bind(leases)
+            .bind(rows_max)
+            .bind(&bounds[..reads.len()])
+            .bind(&bounds[1..])
+            .bind(partitions)
+            .bind(hashes)
+            .fetch_all(&self.pool)
+            .timed(DURING)
+            .await
     }
 
     /// Returns those of `offsets` that the group has finished.

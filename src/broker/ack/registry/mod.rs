@@ -175,6 +175,10 @@ impl LeaseRegistry {
         }
     }
 
+    pub(super) fn resolved(&self, partition: PartitionId, resolved: partition::Resolved) {
+        self.send(partition, resolved);
+    }
+
     /// Removes a group's lease on a partition. If `lease_id` is given, only a lease with that id is removed.
     pub fn dropped(&self, partition: PartitionId, group: GroupId, lease_id: Option<LeaseId>) {
         self.send(partition, Removal::Dropped { group, lease_id });

@@ -96,6 +96,15 @@ pub struct Extended {
     pub expires: Instant,
 }
 
+/// Notifies the actor that the slow path has handled an ack under an unordered lease.
+#[derive(Debug, Message)]
+#[rtype(result = "()")]
+pub struct Resolved {
+    pub lease: LeaseId,
+    /// The messages that have left the lease, or `None` if the lease has ended or its state is unknown.
+    pub acked: Option<Vec<TransactionHash>>,
+}
+
 /// Tells the actor to remove some of its leases.
 #[derive(Clone, Copy, Debug, Message)]
 #[rtype(result = "()")]
@@ -257,6 +266,19 @@ impl Handler<Extended> for PartitionActor {
         self.batches
             .extend(lease_id, expires, |reserved| reserved.ticket.iter().for_each(|ticket| registry.used(*ticket)));
         self.schedule();
+    }
+}
+
+impl Handler<Resolved> for PartitionActor {
+    type Result = ();
+
+    fn handle(&mut self, Resolved { lease, acked }: Resolved, ctx: &mut Context<Self>) {
+        let Some(leases) = &mut self.messages else { return };
+        match acked {
+            Some(acked) => leases.remove_messages(lease, &acked),
+            None => leases.remove(lease),
+        }
+        self.settle(ctx);
     }
 }
 

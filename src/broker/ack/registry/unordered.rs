@@ -58,7 +58,7 @@ impl<R> MessageLeases<R> {
             return Err(Miss::Unknown);
         }
         let (mut first, mut last) = (i64::MAX, -1);
-        // After a miss the entry is incomplete, so it is dropped.
+        // A miss removes messages too. The slow path then finishes them, or drops the entry.
         let has_all = acked.iter().all(|hash| {
             grant.offsets.remove(hash).map(|offset| (first, last) = (first.min(offset.0), last.max(offset.0))).is_some()
         });
@@ -67,7 +67,7 @@ impl<R> MessageLeases<R> {
         let advance =
             PositionalAdvance { partition: grant.partition, group: grant.group, lease_id: lease, committed, batch_end };
         let hit = Hit { advance, conflated: None, ends_lease: grant.offsets.is_empty(), is_awaited: grant.is_awaited };
-        if hit.ends_lease || !is_match {
+        if hit.ends_lease {
             self.remove(lease);
         }
         if is_match { Ok(hit) } else { Err(Miss::Partial) }
@@ -82,6 +82,16 @@ impl<R> MessageLeases<R> {
     pub(super) fn remove(&mut self, lease: LeaseId) {
         if let Some((_, ticket, _)) = self.entries.remove(&lease) {
             self.by_ticket.remove(&ticket);
+        }
+    }
+
+    pub(super) fn remove_messages(&mut self, lease: LeaseId, acked: &[TransactionHash]) {
+        let Some((grant, ..)) = self.entries.get_mut(&lease) else { return };
+        for hash in acked {
+            grant.offsets.remove(hash);
+        }
+        if grant.offsets.is_empty() {
+            self.remove(lease);
         }
     }
 

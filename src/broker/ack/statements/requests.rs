@@ -13,7 +13,7 @@ use crate::store::ack::letters::{FiledLetter, SourceRequest};
 use crate::store::dead_letters::LetterSource;
 use crate::store::messages::segments::{SegmentRequest, SegmentRow, Span};
 use crate::store::unordered::changes::{DeliveryChanges, Obstacle};
-use crate::store::unordered::leases::LeasedMessage;
+use crate::store::unordered::leases::{LeaseRead, LeasedMessage};
 
 /// The assumed size of a lease's hashes or delivery rows, which is not known before they are read.
 const LEASE_BYTES: usize = 64 << 10;
@@ -33,7 +33,7 @@ pub struct SegmentsOf {
 
 /// Reads the unfinished messages of unordered leases, sorted by partition and offset.
 #[derive(Clone, Debug)]
-pub struct MessagesOf(pub Arc<[LeaseId]>);
+pub struct MessagesOf(pub Arc<[LeaseRead]>);
 
 /// Reads the partitions of a lease whose id does not name one.
 #[derive(Clone, Copy, Debug)]
@@ -117,14 +117,18 @@ impl Request for MessagesOf {
 
     fn execute<'a>(store: &'a Store, requests: &'a [Self]) -> Outputs<'a, Self::Output> {
         let mut readers: HashMap<LeaseId, Vec<usize>> = HashMap::new();
+        let mut merged: HashMap<LeaseId, LeaseRead> = HashMap::new();
         for (nth, request) in requests.iter().enumerate() {
-            request.0.iter().for_each(|lease| readers.entry(*lease).or_default().push(nth));
+            for read in request.0.iter() {
+                readers.entry(read.lease).or_default().push(nth);
+                merged.entry(read.lease).and_modify(|earlier| earlier.merge(read)).or_insert_with(|| read.clone());
+            }
         }
         readers.values_mut().for_each(Vec::dedup);
-        let leases: Vec<LeaseId> = readers.keys().copied().collect();
+        let reads: Vec<LeaseRead> = merged.into_values().collect();
         Box::pin(async move {
             let mut outputs = vec![Vec::new(); requests.len()];
-            for message in store.leased_messages(&leases).await?.into_iter().map(Arc::new) {
+            for message in store.leased_messages(&reads).await?.into_iter().map(Arc::new) {
                 for nth in readers.get(&LeaseId(message.key.lease_id)).into_iter().flatten() {
                     outputs[*nth].push(message.clone());
                 }
