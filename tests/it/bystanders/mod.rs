@@ -3,8 +3,11 @@
 //! Every line of `operations.txt` is measured alone, and then beside the bystanders. The broker keeps the plans that it
 //! made while the tables were small, which is the worst case.
 
+mod background;
 mod cost;
 mod jobs;
+mod large_leases;
+mod locks;
 mod operations;
 
 use serde_json::json;

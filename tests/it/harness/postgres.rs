@@ -88,7 +88,7 @@ SELECT md5(string_agg(part, ',' ORDER BY part)) FROM (
   SELECT oid::regclass::text || relkind::text FROM pg_class WHERE relnamespace IN ('queen'::regnamespace, 'public'::regnamespace)
   -- A broker takes a database whose row in `meta` was rewritten for a copy, and advances its sequences.
   UNION ALL SELECT xmin::text FROM queen.meta
-  UNION ALL SELECT oid::regprocedure::text FROM pg_proc WHERE pronamespace IN ('queen'::regnamespace, 'public'::regnamespace)
+  UNION ALL SELECT oid::regprocedure::text || hashtext(prosrc) FROM pg_proc WHERE pronamespace IN ('queen'::regnamespace, 'public'::regnamespace)
   UNION ALL SELECT tgname || tgrelid::regclass::text FROM pg_trigger WHERE NOT tgisinternal
   UNION ALL SELECT conname || pg_get_constraintdef(oid) FROM pg_constraint WHERE connamespace = 'queen'::regnamespace
   UNION ALL SELECT setconfig::text FROM pg_db_role_setting
