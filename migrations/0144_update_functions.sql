@@ -24,6 +24,44 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.later_failures TO PUBLIC;
 
+-- src/store/pop/functions/prefetch.sql
+CREATE OR REPLACE FUNCTION queen.prefetch_segments(partition bigint, first bigint, last bigint, cached_partitions bigint[],
+    cached_from bigint[], cached_to bigint[])
+RETURNS bytea LANGUAGE plpgsql STRICT AS $$
+DECLARE
+    nth constant int := array_position(cached_partitions, partition);
+    bytes_left bigint := 8192 + 1152 * (last - first + 1);
+    packed bytea := '';
+    segment record;
+    room int;
+BEGIN
+    IF first >= cached_from[nth] AND last <= cached_to[nth] THEN
+        RETURN NULL;
+    END IF;
+    room := coalesce(nullif(current_setting('queen.prefetch_room', true), '')::int, 98304);
+    IF room < 0 THEN
+        RETURN NULL;
+    END IF;
+    FOR segment IN
+        SELECT base_offset, message_count, created_at, payload_bytes, frames FROM queen.log_segments
+        WHERE partition_id = partition AND base_offset <= last AND base_offset >= (
+            SELECT base_offset FROM queen.log_segments WHERE partition_id = partition AND base_offset <= first
+            ORDER BY base_offset DESC LIMIT 1)
+        ORDER BY base_offset
+    LOOP
+        bytes_left := bytes_left - segment.payload_bytes;
+        IF bytes_left < 0 THEN
+            RETURN NULL;
+        END IF;
+        room := room - 28 - length(segment.frames);
+        EXIT WHEN room < 0;
+        packed := packed || (int8send(segment.base_offset) || timestamptz_send(segment.created_at) || int4send(segment.message_count)
+            || int4send(segment.payload_bytes) || int4send(length(segment.frames)) || segment.frames);
+    END LOOP;
+    RETURN CASE WHEN set_config('queen.prefetch_room', room::text, true)::int >= 0 THEN nullif(packed, '') END;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.prefetch_segments TO PUBLIC;
+
 -- src/store/staged/functions/ack.sql
 CREATE OR REPLACE FUNCTION queen.ack_offset(lease_id text, partition_id text, log_offset bigint, status text DEFAULT 'completed',
     reason text DEFAULT NULL, delay_ms bigint DEFAULT NULL, keep_lease boolean DEFAULT false)
@@ -349,6 +387,58 @@ BEGIN
     END IF;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.end_due_scan TO PUBLIC;
+
+-- src/store/unordered/functions/named.sql
+CREATE OR REPLACE FUNCTION queen.named_deliveries(lease uuid, partitions bigint[], hashes bytea[]) RETURNS tid[]
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    block record;
+    part bigint;
+    wanted bytea[];
+    stored bytea;
+    matches record;
+    other tid;
+    result tid[] := '{}';
+BEGIN
+    -- The offsets of redeliveries can be far apart, so the stored hashes are read in blocks.
+    FOR block IN
+        SELECT partition_id, min(log_offset) AS low, max(log_offset) AS high, array_agg(log_offset) AS offsets, array_agg(address) AS addresses
+        FROM (SELECT partition_id, log_offset, due_at, ctid AS address FROM queen.deliveries WHERE lease_id = lease OFFSET 0) d
+        WHERE partition_id = ANY (partitions) AND due_at > statement_timestamp()
+        GROUP BY partition_id, log_offset / 256 ORDER BY partition_id, low
+    LOOP
+        IF block.partition_id IS DISTINCT FROM part THEN
+            part := block.partition_id;
+            wanted := ARRAY (SELECT u.hash FROM unnest(partitions, hashes) AS u (id, hash) WHERE u.id = part);
+            other := NULL;
+        END IF;
+        CONTINUE WHEN wanted = '{}' AND other IS NOT NULL;
+        SELECT string_agg(substring(t.hashes FROM 16 * least(greatest(block.low - t.base_offset, 0), 100000000)::int + 1
+                                    FOR 16 * (block.high - greatest(block.low, t.base_offset) + 1)::int), '' ORDER BY t.base_offset)
+        INTO stored FROM queen.log_txns t
+        WHERE array_position(wanted, NULL) IS NULL AND t.partition_id = part AND t.base_offset <= block.high AND t.base_offset >= (
+            SELECT base_offset FROM queen.log_txns WHERE partition_id = part AND base_offset <= block.low ORDER BY base_offset DESC LIMIT 1);
+        IF length(stored) IS DISTINCT FROM 16 * (block.high - block.low + 1) THEN
+            result := result || block.addresses;
+            CONTINUE;
+        END IF;
+        CONTINUE WHEN other IS NOT NULL AND NOT EXISTS (SELECT FROM unnest(wanted) AS hash WHERE position(hash IN stored) > 0);
+        SELECT array_agg(address) FILTER (WHERE is_named) AS addresses, array_agg(hash) FILTER (WHERE is_named) AS hashes,
+               (array_agg(address ORDER BY log_offset) FILTER (WHERE NOT is_named))[1] AS first_other
+        INTO matches FROM (
+            SELECT *, hash = ANY (wanted) AS is_named FROM (
+                SELECT *, substring(stored FROM 16 * (log_offset - block.low)::int + 1 FOR 16) AS hash
+                FROM unnest(block.offsets, block.addresses) AS d (log_offset, address) OFFSET 0) d OFFSET 0) d;
+        result := result || matches.addresses;
+        IF other IS NULL AND matches.first_other IS NOT NULL THEN
+            other := matches.first_other;
+            result := result || other;
+        END IF;
+        wanted := ARRAY (SELECT unnest(wanted) EXCEPT ALL SELECT unnest(matches.hashes));
+    END LOOP;
+    RETURN result;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.named_deliveries TO PUBLIC;
 
 -- src/store/unordered/functions/receive.sql
 CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
