@@ -13,6 +13,8 @@ export interface Nack {
   fallbackDelayMs?: number;
   /** Whether this job has run. Either value also says that the later jobs of its lane have not. */
   started?: boolean;
+  /** Tells the broker that a rejection is expected, and is no sign of a late worker. */
+  probe?: true;
 }
 
 type Code = "retryable" | "already_completed" | "lease_lost" | "rejected";
@@ -44,6 +46,8 @@ export function nackFor(thrown: unknown, failures: number, retryDelaysMs: readon
 export class Acks {
   unconfirmed = 0;
   readonly #batcher = new Batcher<Ack>((acks) => this.#flush(acks));
+  /** These acks can wait for an open transaction, and must not hold up the others. */
+  readonly #lockedBatcher = new Batcher<Ack>((acks) => this.#flush(acks));
 
   constructor(private readonly worker: WorkerContext) {}
 
@@ -54,13 +58,13 @@ export class Acks {
 
   /** Sends a nack for a job that may be complete, and returns the broker's verdict. That is `retryable` if there was none. */
   probe(lane: Lane, delivery: Delivery, nack: Nack): Promise<Verdict> {
-    return new Promise((resolve) => this.#enqueue({ lane, json: ackJson(delivery, nack), resolve }));
+    return new Promise((resolve) => this.#enqueue({ lane, json: ackJson(delivery, { ...nack, probe: true }), resolve }));
   }
 
   #enqueue(ack: Ack): void {
     ack.lane.lease.users++;
     this.unconfirmed++;
-    this.#batcher.add(ack);
+    (ack.lane.mayBeLocked ? this.#lockedBatcher : this.#batcher).add(ack);
   }
 
   async #flush(acks: Ack[]): Promise<void> {

@@ -1,20 +1,20 @@
 // Combines the application's parser, wrapper and handler into one function.
-import type { BatchJob, Job, RunningJob } from "./job.js";
+import type { BatchJob, DeliveredJob, RunningJob } from "./job.js";
 import type { Around } from "./work-options.js";
 
 export type Handler = (jobs: RunningJob[]) => unknown;
 type Parse<T> = (data: unknown) => T;
 
-export function singleHandler<T>(handler: (job: Job<T>) => unknown, parse?: Parse<T>, around?: Around<Job<T>>): Handler {
+export function singleHandler<T>(handler: (job: DeliveredJob<T>) => unknown, parse?: Parse<T>, around?: Around<DeliveredJob<T>>): Handler {
   checkFunctions(handler, parse, around);
   // A job that cannot be parsed fails inside the wrapper, so that an error tracker sees it.
-  const run = (job: Job<T> & RunningJob) => {
+  const run = (job: DeliveredJob<T> & RunningJob) => {
     if (job.failure) throw job.failure.error;
     return handler(job);
   };
   return (jobs) => {
     if (parse) parseAll(jobs, parse);
-    const job = jobs[0] as Job<T> & RunningJob;
+    const job = jobs[0] as DeliveredJob<T> & RunningJob;
     return around ? wrap(job, run, around) : run(job);
   };
 }

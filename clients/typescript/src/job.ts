@@ -3,22 +3,23 @@ import { RegentError, TransactionError } from "./errors.js";
 import type { Http } from "./http.js";
 import { encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
-import type { Message } from "./message.js";
+import { ORIGINAL_ID_HEADER, type Message } from "./message.js";
 import { hasField } from "./responses.js";
 import { ackInTransaction } from "./sql.js";
 import { timersFor } from "./timers.js";
 
+/** A worker sets every field. Only a job that a test builds by hand can lack the optional ones. */
 export interface Job<T = unknown> {
   readonly data: T;
   /** The id that the producer gave, also after a replay. */
   readonly id: string;
-  readonly queue: string;
+  readonly queue?: string;
   readonly partition: string;
   readonly headers: Readonly<Record<string, string>>;
   /** The number of this run, from 1. It omits deliveries in which the job is known not to have started. */
   readonly attempt: number;
   /** How often the job has failed. This is its last try if the number equals the queue's `retryLimit`. */
-  readonly failures: number;
+  readonly failures?: number;
   readonly createdAt: Date;
   /** Aborted at the time limit, when the lease is lost, or when the shutdown deadline passes. Another worker may then run the job. */
   readonly signal: AbortSignal;
@@ -28,7 +29,10 @@ export interface Job<T = unknown> {
   ackAndPush(...messages: Message[]): Promise<void>;
 }
 
-export interface BatchJob<T = unknown> extends Job<T> {
+/** A job as a worker passes it to a handler. */
+export type DeliveredJob<T = unknown> = Required<Job<T>>;
+
+export interface BatchJob<T = unknown> extends DeliveredJob<T> {
   /** Treats this job as if it alone had thrown the error. On an ordered queue, the later jobs of its partition run again too. */
   fail(error: unknown): void;
 }
@@ -52,6 +56,8 @@ export class RunningJob implements BatchJob {
   // Creating a signal costs more than running an empty job, so it waits for its first use.
   #controller: AbortController | undefined;
   #abandoned: Error | undefined;
+  #ackUnderWay: Promise<void> | undefined;
+  readonly #previous: RunningJob | undefined;
 
   constructor(
     http: Http,
@@ -59,13 +65,16 @@ export class RunningJob implements BatchJob {
     lane: Lane,
     /** The job's position in its lane. */
     readonly index: number,
+    /** The job before this one in its lane, if the same call of the handler has both. */
+    previous?: RunningJob,
   ) {
+    this.#previous = previous;
     this.#http = http;
     this.#lane = lane;
     const { delivery } = this;
     this.data = delivery.data;
     this.headers = delivery.headers ?? {};
-    this.id = this.headers["queen-original-transaction-id"] ?? delivery.transactionId;
+    this.id = this.headers[ORIGINAL_ID_HEADER] ?? delivery.transactionId;
     this.partition = delivery.partition;
     this.attempt = delivery.attempt ?? delivery.deliveryAttempt;
     this.failures = delivery.failures ?? delivery.deliveryAttempt - 1;
@@ -101,6 +110,7 @@ export class RunningJob implements BatchJob {
   /** The worker no longer waits for the handler, which must therefore not complete the job. */
   abandon(reason: Error): void {
     this.#abandoned = reason;
+    if (this.ownAck === "staged") this.#lane.mayBeLocked = true;
     (this.#controller ??= new AbortController()).abort(reason);
   }
 
@@ -114,13 +124,13 @@ export class RunningJob implements BatchJob {
     const execute = executorFor(connection);
     this.#beginOwnAck("staged");
     try {
-      await ackInTransaction(execute, this.delivery);
+      await this.#inTurn(() => ackInTransaction(execute, this.delivery));
       this.ackError = undefined;
     } catch (error) {
       this.ackError = error;
       throw error;
     }
-    if (this.#abandoned) throw this.#abandoned;
+    this.#checkMayAck();
   }
 
   async ackAndPush(...messages: Message[]): Promise<void> {
@@ -130,15 +140,35 @@ export class RunningJob implements BatchJob {
     const body = encode({ operations: [ack, ...pushes], timers: pushes.length < messages.length ? timersFor(messages) : undefined });
     this.#beginOwnAck("tried");
     type Result = { success: boolean; error: string; reason: string };
-    const result = await this.#http.send<Result>("POST", "/api/v1/transaction", body, { accepts: hasField("success") });
-    if (!result.success) throw new TransactionError(result.error, result.reason);
+    await this.#inTurn(async () => {
+      const result = await this.#http.send<Result>("POST", "/api/v1/transaction", body, { accepts: hasField("success") });
+      if (!result.success) throw new TransactionError(result.error, result.reason);
+    });
     this.ownAck = "committed";
   }
 
+  /** An ack that overtook the previous job's would complete that job without its writes or pushes. */
+  async #inTurn(send: () => Promise<void>): Promise<void> {
+    const earlier = this.#previous && this.#previous.#ackUnderWay;
+    this.#ackUnderWay = earlier ? earlier.then(() => this.#checkMayAck()).then(send) : send();
+    await this.#ackUnderWay.finally(() => (this.#ackUnderWay = undefined));
+  }
+
   #beginOwnAck(state: "tried" | "staged"): void {
+    this.#checkMayAck();
+    if (this.#previous?.ownAck === "none") {
+      const error = new RegentError(
+        `the ack of job ${this.id} would also complete job ${this.#previous.id}; acknowledge each job of an ordered partition, in order`,
+      );
+      this.fail(error);
+      throw error;
+    }
+    if (this.ownAck === "none" || this.ownAck === "tried") this.ownAck = state;
+  }
+
+  #checkMayAck(): void {
     if (this.#abandoned) throw this.#abandoned;
     if (this.blocked)
       throw new RegentError(`job ${this.id} cannot be acknowledged, because it or an earlier job of its partition has failed`);
-    if (this.ownAck === "none" || this.ownAck === "tried") this.ownAck = state;
   }
 }

@@ -4,12 +4,14 @@ import { types } from "node:util";
 
 /** Node.js 20 can neither read nor write the text of a number, so that text passes through JSON as a string with this prefix. */
 const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
+const MARKED = new RegExp(`"${MARK}[^"]+"`, "g");
 const LONG_NUMBER = /(?:^|[:,[\s])-?\d{16}/;
-const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
+/** This white space keeps a large number from arriving as a bigint. The broker stores it, and other parsers skip it. */
+const NUMBER_SUFFIX = "\t ";
+const ESCAPE_QUOTE_OR_NUMBER = new RegExp(String.raw`\\.|"|-?\d[\d.eE+-]*(?:${NUMBER_SUFFIX})?`, "g");
 
 export function encode(value: unknown): string {
-  return JSON.stringify(value, replace).replace(MARKED, "$1");
+  return JSON.stringify(value, replace).replace(MARKED, (marked) => (JSON.parse(marked) as string).slice(MARK.length));
 }
 
 function replace(this: Record<string, unknown>, key: string, value: unknown): unknown {
@@ -17,9 +19,21 @@ function replace(this: Record<string, unknown>, key: string, value: unknown): un
   const loss = lossOf(value, this, key);
   if (loss) throw new TypeError(`JSON cannot represent ${loss}${key && ` at "${key}"`}; convert it before the push`);
   if (typeof value === "bigint") return `${MARK}${value}`;
-  // The exponent keeps it from arriving as a bigint.
-  if (typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER) return MARK + value.toExponential();
-  return value;
+  if (typeof value !== "number" || Math.abs(value) <= Number.MAX_SAFE_INTEGER || !needsBigint(String(value))) return value;
+  // White space around a whole payload is not kept.
+  const isWholePayload = key === "" || (key === "payload" && "transactionId" in this);
+  return MARK + (isWholePayload ? value.toExponential() : `${value}${NUMBER_SUFFIX}`);
+}
+
+/** Whether this is an integer that a number would round, or print with other digits. */
+function needsBigint(text: string): boolean {
+  const number = Number(text);
+  return /^-?\d{16,}$/.test(text) && (String(number) !== text || BigInt(number) !== BigInt(text));
+}
+
+function isClassInstance(value: object): boolean {
+  const prototype: unknown = Object.getPrototypeOf(value);
+  return !Array.isArray(value) && prototype !== null && Object.getPrototypeOf(prototype) !== null;
 }
 
 /** Names a value that would not arrive. JSON.stringify has already applied its `toJSON`. */
@@ -27,6 +41,8 @@ function lossOf(value: unknown, parent: Record<string, unknown>, key: string): s
   if (value === undefined) return Array.isArray(parent) ? "undefined in an array" : undefined;
   if (value === null) return types.isDate(parent[key]) ? "an invalid Date" : undefined;
   if (typeof value === "number") return Number.isFinite(value) ? undefined : String(value);
+  // A bound method is no more data than the other methods of its class.
+  if (typeof value === "function" && isClassInstance(parent)) return undefined;
   if (typeof value === "function" || typeof value === "symbol") return `a ${typeof value}`;
   if (typeof value !== "object" || Array.isArray(value)) return undefined;
   const kind = Object.prototype.toString.call(value).slice("[object ".length, -1);
@@ -35,13 +51,13 @@ function lossOf(value: unknown, parent: Record<string, unknown>, key: string): s
   return isOpaque ? `a value of the type ${kind}` : undefined;
 }
 
-/** Parses JSON. An integer beyond `Number.MAX_SAFE_INTEGER` becomes a bigint. */
+/** Parses JSON. An integer that a number would change becomes a bigint. */
 export function decode(text: string): unknown {
   if (!LONG_NUMBER.test(text)) return JSON.parse(text);
   let inString = false;
   const marked = text.replace(ESCAPE_QUOTE_OR_NUMBER, (token) => {
     if (token === '"') inString = !inString;
-    return !inString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${MARK}${token}"` : token;
+    return !inString && needsBigint(token) ? `"${MARK}${token}"` : token;
   });
   const root = { value: JSON.parse(marked) as unknown };
   // A reviver is recursive, so one deeply nested payload would fail its whole pop.

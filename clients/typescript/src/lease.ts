@@ -26,6 +26,8 @@ export interface Lane {
   lost: boolean;
   /** The first job for which a batch handler has called `fail`. */
   firstFailed?: number;
+  /** An abandoned handler has called `ack`, and its transaction may still be open. */
+  mayBeLocked?: boolean;
 }
 
 /** Even if renewals take very long, jobs get this much time to start between two of them. */

@@ -33,22 +33,30 @@ export interface PushResult {
   status: "queued" | "duplicate" | "buffered" | "staged";
 }
 
+export const ORIGINAL_ID_HEADER = "queen-original-transaction-id";
 export const MESSAGE_OPTIONS = ["partition", "id", "headers", "delayMs", "runAt", "key"] satisfies (keyof MessageOptions)[];
 
 export function createMessage<T>(queue: string, payload: T, options: MessageOptions, commonHeaders?: Record<string, string>): Message<T> {
-  const { id, partition, delayMs, runAt, key } = options;
+  const { id, partition, delayMs, runAt } = options;
+  const key = runAt == null && delayMs == null ? undefined : options.key;
   checkPayload(payload);
-  checkTiming(options);
+  checkTiming({ delayMs, runAt, key });
   return {
     queue,
     transactionId: id || uuidV7(),
     payload,
     partition,
-    headers: commonHeaders ? { ...commonHeaders, ...options.headers } : options.headers,
+    headers: withoutReplayHeaders(commonHeaders ? { ...commonHeaders, ...options.headers } : options.headers),
     delayMs: delayMs && delayMs > 0 ? delayMs : undefined,
     ...(runAt && { deliverAt: runAt.toISOString() }),
     ...(key && { key }),
   };
+}
+
+/** The broker refuses these headers in a push, so a handler that passes `job.headers` on would fail after every replay. */
+function withoutReplayHeaders(headers: Message["headers"]): Message["headers"] {
+  if (!headers?.[ORIGINAL_ID_HEADER]) return headers;
+  return Object.fromEntries(Object.entries(headers).filter(([name]) => name !== ORIGINAL_ID_HEADER && name !== "queen-only-group"));
 }
 
 export function checkPayload(payload: unknown): void {
@@ -63,9 +71,7 @@ function checkTiming({ delayMs, runAt, key }: MessageOptions): void {
   if (delayMs != null && !Number.isFinite(delayMs)) throw new RangeError(`delayMs must be a number, not ${delayMs}`);
   if (runAt != null && !(types.isDate(runAt) && Number.isFinite(runAt.getTime()))) throw new TypeError("runAt must be a valid Date");
   if (runAt != null && delayMs != null) throw new TypeError("pass either runAt or delayMs, not both");
-  if (key == null) return;
-  checkKey(key);
-  if (runAt == null && delayMs == null) throw new TypeError("key needs runAt or delayMs, because only a later job can be replaced");
+  if (key != null) checkKey(key);
 }
 
 let prefix = { time: 0, text: "" };

@@ -24,7 +24,7 @@ export class Outbox {
   readonly #producer: Producer;
 
   constructor(
-    http: Http,
+    private readonly http: Http,
     private readonly messageHeaders?: () => Record<string, string> | undefined,
   ) {
     this.#timers = new Timers(http);
@@ -33,6 +33,7 @@ export class Outbox {
 
   message<T>(queue: string, data: T, options: MessageOptions): Message<T> {
     const message = createMessage(queue, data, options, this.messageHeaders?.());
+    if (options.key != null && !message.key) this.http.log.warnOnce("a push ignores its key unless it also has runAt or delayMs");
     if (this.recorder) recorders.set(message, this.recorder);
     return message;
   }

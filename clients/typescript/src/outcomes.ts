@@ -35,7 +35,9 @@ export class Outcomes {
     const nack = interrupted ? INTERRUPTED : this.#nack(job, failure?.error);
     if (nack.error && failure !== this.#logged) this.#warn(job, inspect(failure?.error));
     this.#logged = failure;
-    this.acks.add(lane, job.delivery, { ...nack, started: this.#started(job) });
+    const outcome = { ...nack, started: this.#started(job) };
+    if (job.ownAck === "none") this.acks.add(lane, job.delivery, outcome);
+    else void this.acks.probe(lane, job.delivery, outcome);
     // A nack releases the rest of the lane, unless it is rejected because the handler's own ack has committed.
     for (const { index, ownAck } of jobs) {
       const next = lane.deliveries[index + 1];

@@ -18,15 +18,17 @@ interface Popped {
 /** Pops for a worker, and stops it if the broker or the group cannot do what it asks. */
 export class Pops {
   readonly #path: string;
+  readonly #waitMs: number;
   /** Undefined until a broker of 0.6.0 or newer has delivered jobs. */
   #ordered: boolean | undefined;
 
   constructor(private readonly worker: WorkerContext) {
     const { queue, group, start, leaseSeconds, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
+    this.#waitMs = untilEmpty ? SHORT_POLL_MS : POLL_MS;
     const query = [
       `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start}${newestOnly ? "&conflation=true" : ""}`,
       `leaseSeconds=${leaseSeconds}&details=true&fallbackMaxDeliveries=${maxDeliveries}`,
-      `wait=true&timeout=${untilEmpty ? SHORT_POLL_MS : POLL_MS}`,
+      `wait=true&timeout=${this.#waitMs}`,
     ];
     this.#path = `/api/v1/pop/queue/${encodeURIComponent(queue)}?${query.join("&")}`;
   }
@@ -34,7 +36,7 @@ export class Pops {
   async next(batch: number, signal: AbortSignal): Promise<{ lease: Lease; deliveries: Delivery[] } | undefined> {
     const { http, settings } = this.worker;
     const totalMs = settings.untilEmpty ? http.timeoutMs : Infinity;
-    const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: POLL_MS + RESPONSE_MS, signal } as const;
+    const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: this.#waitMs + RESPONSE_MS, signal } as const;
     const popped = await http.send<Popped | undefined>("GET", `${this.#path}&batch=${batch}&partitions=${batch}`, undefined, options);
     if (popped) this.#checkConflation(popped);
     if (!popped?.messages.length) return undefined;

@@ -1,7 +1,7 @@
 import type { Connection } from "./connection.js";
 import { batchHandler, singleHandler } from "./handler.js";
 import type { Http } from "./http.js";
-import type { BatchJob, Job } from "./job.js";
+import type { BatchJob, DeliveredJob } from "./job.js";
 import { checkKey, checkPayload, MESSAGE_OPTIONS, type Message, type MessageOptions, type PushResult } from "./message.js";
 import type { Outbox } from "./outbox.js";
 import { hasField } from "./responses.js";
@@ -107,17 +107,17 @@ export class Queue<T = unknown> {
    * Runs jobs until shutdown. A handler completes its job by returning, and fails it by throwing.
    * The worker outlasts outages, but rejects with a `RequestError` if the broker refuses it.
    */
-  async work(handler: (job: Job<T>) => unknown, options: WorkOptions<T> = {}): Promise<void> {
-    await runWorkers([this.worker(handler, { ...options, signal: undefined })], options.signal);
+  async work(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): Promise<void> {
+    await runWorkers([this.worker(handler, options)], options.signal);
   }
 
   /** Like `work`, but the handler receives several jobs. Throwing fails all of them, and `job.fail` a single one. */
   async workBatch(handler: (jobs: BatchJob<T>[]) => unknown, options: BatchOptions<T> = {}): Promise<void> {
-    await runWorkers([this.batchWorker(handler, { ...options, signal: undefined })], options.signal);
+    await runWorkers([this.batchWorker(handler, options)], options.signal);
   }
 
   /** Takes the arguments of `work`, and defines a worker for `regent.work` without starting it. */
-  worker(handler: (job: Job<T>) => unknown, options: WorkOptions<T> = {}): WorkerDefinition {
+  worker(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): WorkerDefinition {
     const run = singleHandler(handler, this.parse, options.around);
     this.http.log.unknownOptions("a worker", options, WORK_OPTIONS);
     return new WorkerDefinition(this.http, workSettings(this.name, options), run);

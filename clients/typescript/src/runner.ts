@@ -68,7 +68,7 @@ export class Runner {
     const parts: Part[] = [];
     for (const lane of lanes) {
       if (this.worker.stopping || isLost(lane, performance.now())) this.acks.add(lane, lane.deliveries[0], NOT_STARTED);
-      else parts.push({ lane, jobs: lane.deliveries.map((_, index) => this.#job(lane, index)) });
+      else parts.push({ lane, jobs: this.#jobs(lane) });
     }
     const all = parts.flatMap((part) => part.jobs);
     if (await this.#call(parts, all)) await Promise.all(parts.map(({ lane, jobs }) => this.#outcomes.settle(lane, jobs)));
@@ -119,8 +119,13 @@ export class Runner {
     else slot.yieldedAt = now;
   }
 
-  #job(lane: Lane, index: number): RunningJob {
-    return new RunningJob(this.worker.http, this.worker.settings.queue, lane, index);
+  #jobs(lane: Lane): RunningJob[] {
+    let previous: RunningJob | undefined;
+    return lane.deliveries.map((_, index) => (previous = this.#job(lane, index, previous)));
+  }
+
+  #job(lane: Lane, index: number, previous?: RunningJob): RunningJob {
+    return new RunningJob(this.worker.http, this.worker.settings.queue, lane, index, previous);
   }
 
   /** Returns false if the shutdown has already handed the jobs back. */

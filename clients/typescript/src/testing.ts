@@ -1,7 +1,7 @@
 // Helps to test handlers and producers without a broker.
 import { randomUUID } from "node:crypto";
 import type { Regent } from "./client.js";
-import type { BatchJob, Job } from "./job.js";
+import type { BatchJob, DeliveredJob } from "./job.js";
 import { decode, encode } from "./json.js";
 import type { Message, MessageOptions } from "./message.js";
 import { outboxes, recorders } from "./outbox.js";
@@ -28,7 +28,7 @@ export interface TestJob<T> extends BatchJob<T> {
 }
 
 /** Creates a job to call a handler with. `capturePushes` sees the messages of its `ackAndPush`. */
-export function makeJob<T>(data: T, fields: Partial<Omit<Job, "data" | "ack" | "ackAndPush">> = {}): TestJob<T> {
+export function makeJob<T>(data: T, fields: Partial<Omit<DeliveredJob, "data" | "ack" | "ackAndPush">> = {}): TestJob<T> {
   const job: TestJob<T> = {
     data,
     id: randomUUID(),

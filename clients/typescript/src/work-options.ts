@@ -1,7 +1,7 @@
-import type { BatchJob, Job } from "./job.js";
+import type { BatchJob, DeliveredJob } from "./job.js";
 
 /** Wraps each call of a handler. It must call `run`, which rejects with the handler's error. */
-export type Around<Work = Job> = (work: Work, run: () => Promise<void>) => unknown;
+export type Around<Work = DeliveredJob> = (work: Work, run: () => Promise<void>) => unknown;
 
 interface CommonOptions {
   /** Every group receives each message once. Default: the queue's default group. */
@@ -29,7 +29,7 @@ interface CommonOptions {
 }
 
 export interface WorkOptions<T = unknown> extends CommonOptions {
-  around?: Around<Job<T>>;
+  around?: Around<DeliveredJob<T>>;
 }
 
 export interface BatchOptions<T = unknown> extends CommonOptions {

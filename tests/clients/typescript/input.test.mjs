@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { describe } from "node:test";
-import { onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
+import { admin, onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
 
 describe("payloads and options", { concurrency: true }, () => {
   onBothKinds("64-bit ids arrive exactly, also beside a deeply nested payload", async (s) => {
@@ -87,5 +87,42 @@ describe("payloads and options", { concurrency: true }, () => {
     await s.push("a");
     s.work(() => Promise.any([Promise.reject(new Error("checkout failed", { cause: new Error("card declined") }))]));
     await s.settle({ a: /AggregateError.*checkout failed.*card declined/ });
+  });
+
+  scenario("a large number stays a number, and is an integer for other languages", async (s) => {
+    const nanoseconds = 1798994129123 * 1e6;
+    const items = [{ data: { nanoseconds } }, { data: nanoseconds }];
+    await s.queue.pushMany(items);
+    await transaction((connection) => s.queue.pushMany(items, { connection }));
+    assert.deepEqual(
+      (await s.receive(4)).map(({ data }) => ({ data })),
+      [...items, ...items],
+    );
+    const headers = { authorization: `Bearer ${process.env.REGENT_TOKEN}` };
+    const popped = await fetch(`${process.env.REGENT_URL}/api/v1/pop/queue/${s.name}?wait=true`, { headers });
+    assert.match(await popped.text(), /"nanoseconds":1798994129123000000\s*}/);
+  });
+
+  scenario("a key without a time is ignored with one warning", async (s) => {
+    await s.queue.pushMany(["k", "k", 7].map((key) => ({ key, data: key })));
+    assert.deepEqual([(await s.receive(3)).length, s.warned(/key/)], [3, 1]);
+  });
+
+  scenario("a worker reads inherited options", async (s) => {
+    await s.proxy();
+    s.queue.work(() => {}, Object.create(s.options()));
+    await s.until(() => s.seen("pop").length > 0);
+    assert.match(s.seen("pop")[0].path, /consumerGroup=g&/);
+  });
+
+  scenario("a replayed job can pass its headers on", async (s) => {
+    await s.queue.declare({ retryLimit: 0 });
+    await s.queue.push(1, { id: "a", headers: { trace: "t" } });
+    await s.work(() => assert.fail(), { untilEmpty: true });
+    await admin.request("POST", "/api/v1/dlq/replay", { queue: s.name, onlyFailedGroup: true });
+    const [replayed] = await s.receive(1);
+    await s.queue.push(2, { id: "b", headers: replayed.headers });
+    const [{ id, headers }] = await s.receive(1);
+    assert.deepEqual([id, headers], ["b", { trace: "t" }]);
   });
 });

@@ -62,7 +62,6 @@ describe("later jobs", { concurrency: true }, () => {
       { runAt: "tomorrow" },
       { runAt: new Date(NaN) },
       { runAt: new Date(), ...HOUR },
-      { key: "k" },
       { key: "", ...HOUR },
     ]) {
       await assert.rejects(s.queue.push(1, options), { name: "TypeError", message: /runAt|key/ });

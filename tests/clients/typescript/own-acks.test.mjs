@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { describe } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
 
 describe("acks from SQL", { concurrency: true }, () => {
@@ -45,10 +46,11 @@ describe("acks from SQL", { concurrency: true }, () => {
     assert.deepEqual(runs, ["a1", "a2", "a3"]);
   });
 
-  scenario("a batch's rolled back ack completes neither the jobs before it nor those after it", async (s) => {
+  scenario("the later jobs of a batch do not complete those whose acks were rolled back", async (s) => {
     const batches = [];
     await s.push("a1", "a2", "a3");
-    s.workBatch((jobs) => batches.push(jobs.map((job) => job.id)) > 1 || transaction((client) => jobs[1].ack(client), "ROLLBACK"));
+    const rollBack = (jobs) => transaction((client) => Promise.all(jobs.map((job) => job.ack(client))), "ROLLBACK");
+    s.workBatch((jobs) => batches.push(jobs.map((job) => job.id)) > 1 || rollBack(jobs.slice(0, 2)));
     await s.settle();
     assert.deepEqual(batches.slice(1).flat(), ["a1", "a2", "a3"]);
   });
@@ -60,5 +62,44 @@ describe("acks from SQL", { concurrency: true }, () => {
       await transaction((client) => jobs.at(-1).ack(client));
     });
     await s.settle({ a1: /invalid/ });
+  });
+
+  onBothKinds("a batch whose transactions end in reverse order loses no job", async (s) => {
+    const committed = [];
+    const commit = (job) => transaction((client) => job.ack(client)).then(() => committed.push(job.id));
+    await s.push("a1", "a2", "a3");
+    const handler = async (jobs) => {
+      for (const job of jobs.toReversed()) await commit(job).catch(() => {});
+    };
+    await s.workBatch(handler, { untilEmpty: true });
+    assert.deepEqual(committed, s.ordered ? ["a1", "a2", "a3"] : ["a3", "a2", "a1"]);
+  });
+
+  scenario("concurrent calls of ackAndPush in a batch keep their order, even if the first is retried", async (s) => {
+    const [forwarded, next] = [[], s.regent.queue(`${s.name}.2`)];
+    await s.proxy(({ route }) => route === "transaction" && s.seen(route).length <= 1 && [502, ""]);
+    await s.push("a1", "a2", "a3");
+    await s.workBatch((jobs) => Promise.all(jobs.map((job) => job.ackAndPush(next.message(job.id)))), { untilEmpty: true });
+    await next.work((job) => forwarded.push(job.data), { untilEmpty: true });
+    assert.deepEqual(forwarded, ["a1", "a2", "a3"]);
+  });
+
+  scenario("a transaction that hangs after its ack holds up no other partition", async (s) => {
+    const runs = [];
+    const hang = (job) => transaction((client) => job.ack(client).then(() => s.until(() => runs.includes("b3"))), "ROLLBACK");
+    await s.push("a");
+    s.work((job) => (runs.push(job.id) === 1 ? hang(job) : sleep(100)), { timeoutSeconds: 3 });
+    await s.until(() => s.warned(/abandoned/));
+    await s.push("b1", "b2", "b3");
+    await s.settle();
+  });
+
+  onBothKinds("nacks for jobs that may have committed are marked as probes, and their rejection is not logged", async (s) => {
+    await s.proxy();
+    await s.push("a1", "a2");
+    s.work((job) => transaction((client) => job.ack(client)).then(() => assert.equal(job.id, "a1")), { concurrency: 2 });
+    await s.until(() => s.acks.some((ack) => ack.transactionId === "a2"));
+    await s.stop();
+    assert.deepEqual([s.acks.filter((ack) => !ack.probe), s.warned(/rejected/)], [[], 0]);
   });
 });

@@ -1,4 +1,6 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
 import { describe } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { aborted, LONG_SECONDS, never, onBothKinds, scenario, transaction } from "./scenario.mjs";
@@ -77,6 +79,15 @@ describe("kinds of workers", { concurrency: true }, () => {
     assert.equal((await s.depth()).pending, 1);
     s.connect({ url: await s.proxy(() => [502, ""]), timeoutMs: 300 });
     await assert.rejects(s.work(never, { untilEmpty: true }), { name: "UnavailableError" });
+  });
+
+  scenario("untilEmpty moves on from a broker that does not respond", async (s) => {
+    const silent = createServer(never).unref();
+    await once(silent.listen(0, "127.0.0.1"), "listening");
+    s.connect({ url: [`http://127.0.0.1:${silent.address().port}`, process.env.REGENT_URL] });
+    await s.push("a");
+    await s.work(() => {}, { untilEmpty: true });
+    assert.equal((await s.depth()).pending, 0);
   });
 
   scenario("newestOnly skips older jobs, and warns only for the default partition", async (s) => {

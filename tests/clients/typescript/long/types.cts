@@ -3,7 +3,7 @@ import type { PrismaClient } from "@prisma/client";
 import type { NodePgDatabase } from "drizzle-orm/node-postgres";
 import type { Knex } from "knex";
 import type { Kysely } from "kysely" with { "resolution-mode": "import" };
-import { Regent, type WorkOptions } from "regent-client";
+import { Regent, type Job, type Queue, type WorkOptions } from "regent-client";
 import { makeJob } from "regent-client/testing";
 import type { Sequelize } from "sequelize";
 import type { DataSource } from "typeorm";
@@ -21,3 +21,9 @@ typeorm.transaction((tx) => job.ack(tx));
 // @ts-expect-error A pool of Drizzle is not a transaction.
 job.ack(drizzle);
 new Regent().queue<number>("numbers").work(({ data }) => data.toFixed(), options);
+new Regent().queue("counts").work(({ queue, failures }) => queue.repeat(failures));
+
+// Tests that were written for 0.5.0 build their jobs from these fields.
+const { data, id, partition, headers, attempt, createdAt, signal, ack, ackAndPush } = job;
+export const handWritten: Job<number> = { data, id, partition, headers, attempt, createdAt, signal, ack, ackAndPush };
+export const anyQueue: Queue = new Regent().queue<number>("numbers");
