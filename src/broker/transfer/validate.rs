@@ -106,8 +106,7 @@ impl Fields<'_> {
             ("historySeconds", self.history_seconds),
             ("retries", self.retries),
             ("attempts", self.attempts),
-            // Claims negate the negative entries (`queen.later_failures`), which must not overflow.
-            ("expiredLeaseEnds", self.expired_lease_ends.iter().flatten().copied().find(|end| *end == i64::MIN)),
+            ("expiredLeaseEnds", self.expired_lease_ends.iter().flatten().copied().min().filter(|end| *end < -1)),
         ];
         let negative = counters.into_iter().find(|(_, count)| count.is_some_and(i64::is_negative));
         negative.map_or(Ok(()), |(field, _)| Err(format!("{field} must not be negative")))

@@ -262,7 +262,13 @@ static CURSOR: Kind = Kind {
         ("attempts", "t.attempts", "int"),
         ("attemptStart", "t.attempt_start", "bigint"),
         ("attemptEnd", "t.attempt_end", "bigint"),
-        ("expiredLeaseEnds", "t.expired_ends", "bigint[]"),
+        // Earlier releases refuse a file with the negative entries that `queen.later_failures` adds.
+        (
+            "expiredLeaseEnds",
+            "CASE WHEN 0 > ANY (t.expired_ends) \
+               THEN (SELECT array_agg(lease_end) FROM unnest(t.expired_ends) AS lease_end WHERE lease_end >= 0) ELSE t.expired_ends END",
+            "bigint[]",
+        ),
         ("notBefore", "t.not_before", TIME),
         ("delayedAt", "CASE WHEN t.lease_acquired_at <= t.not_before THEN t.lease_acquired_at END", TIME),
         ("handedOut", "t.handed_out", "bigint"),

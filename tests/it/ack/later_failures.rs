@@ -32,3 +32,16 @@ async fn each_failing_message_runs_once_more_than_the_retry_limit() {
         eventually(PATIENCE, async || broker.db.dead_letters().await.len() == FAILING.len()).await;
     }
 }
+
+/// Releases up to 0.5.0 refuse to import a negative `expiredLeaseEnds`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_has_no_mark_of_a_later_failure() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", numbered("m", 0..10)).await;
+    let pop = Pop::queue("q").group(GROUP).all().set("autopilot", true).wait_ms(30_000);
+    let messages = broker.pop(&pop).await.messages;
+    assert!(broker.ack_one(GROUP, messages[7].item("failed")).await.success);
+    broker.pop(&pop).await;
+    let file = broker.get("/api/v1/export?queue=q").await.expect(200).text;
+    assert!(file.contains(r#""expiredLeaseEnds":null"#), "{file}");
+}
