@@ -46,7 +46,8 @@ pub struct Skip {
 ///
 /// A lease can span skipped messages, so the cursor's retry count, retry delay and expired lease belong to a later
 /// message, and are kept. As in a claim, the count is reset if retention has deleted its message. It is also reset if a
-/// skipped message was removed under the group's lease, because the consumer may have failed it afterwards.
+/// skipped message was removed under the group's lease, because the consumer may have failed it afterwards. If the
+/// next message is the one that failed, that delivery counts as its first attempt.
 macro_rules! skip_sql {
     ($cursors:literal) => {
         concat!(
@@ -75,7 +76,8 @@ macro_rules! skip_sql {
                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, \
                lease_acquired_at = CASE WHEN c.not_before IS NOT NULL THEN c.lease_acquired_at END, \
                last_error = CASE WHEN queen.error_offset(c.last_error) > h.last THEN c.last_error END, \
-               attempts = NULL, attempt_start = NULL, attempt_end = NULL \
+               (attempts, attempt_start, attempt_end) = (SELECT 1, h.last + 1, h.last + 1 \
+                 WHERE c.batch_retry_count > 0 AND queen.error_offset(c.last_error) = h.last + 1) \
              FROM held h WHERE c.ctid = ANY (ARRAY[h.place]) RETURNING h.queue_id"
         )
     };
