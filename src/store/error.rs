@@ -201,6 +201,10 @@ impl StoreError {
         matches!(self, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03")
     }
 
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, StoreError::Refused { sqlstate, .. } if sqlstate == "53100")
+    }
+
     /// The error text for clients. If the server sent a message, it is returned without the driver's prefix.
     pub fn message(&self) -> String {
         match self {

@@ -100,6 +100,9 @@ pub enum AckError {
     /// The tenant is being moved to another database, or has been moved.
     #[error("{0}")]
     Fenced(crate::broker::error::Fence),
+    /// A lock, a timeout or another passing condition prevented the write.
+    #[error("{0}")]
+    Transient(Arc<str>),
     /// PostgreSQL rejected the statement with this message.
     #[error("{0}")]
     Database(Arc<str>),
@@ -109,7 +112,7 @@ impl AckError {
     /// The `code` of the result, from which a client decides what to do next.
     pub fn code(&self) -> &'static str {
         match self {
-            AckError::FlushFailed | AckError::Pool | AckError::Fenced(_) => "retryable",
+            AckError::FlushFailed | AckError::Pool | AckError::Fenced(_) | AckError::Transient(_) => "retryable",
             AckError::AlreadyCommitted => "already_completed",
             AckError::InvalidLease | AckError::ConsumerNotFound => "lease_lost",
             AckError::LeaseRequired

@@ -71,6 +71,7 @@ impl Unordered {
                 let error = match error {
                     _ if in_doubt => AckError::FlushFailed,
                     BrokerError::Fenced(fence) => AckError::Fenced(fence),
+                    BrokerError::Conflict(text) => AckError::Transient(text.into()),
                     BrokerError::Failed(text) => AckError::Database(text.into()),
                     _ => AckError::Pool,
                 };
@@ -119,7 +120,7 @@ impl Unordered {
                 Ok(None) => break (plan.fates, changes.letters.len()),
                 Err(error) if !error.is_conflict() => return Err(error.into()),
                 _ if begun.elapsed() > LOCKED_TIMEOUT => {
-                    return Err(BrokerError::Failed(
+                    return Err(BrokerError::Conflict(
                         "another transaction is acknowledging this message; send the ack again".into(),
                     ));
                 }

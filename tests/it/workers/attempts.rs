@@ -2,10 +2,11 @@
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use reqwest::Method;
 use serde_json::json;
 
 use super::{GROUP, expire, jobs, nack, pop, settle};
-use crate::harness::Pop;
+use crate::harness::{Pop, Road, TestBroker};
 
 /// A worker completes, fails, postpones, gives up and hands back jobs at random, and counts what it does to each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -85,4 +86,34 @@ async fn a_rejected_ack_has_a_code() {
     assert_eq!(code(json!({ "transactionId": "m1", "partitionId": "p" })).await, "rejected");
     expire(&broker).await;
     assert_eq!(code(messages[1].item("completed")).await, "lease_lost");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ack_that_meets_an_open_ack_from_sql_is_retryable() {
+    let broker = TestBroker::tuned(Road::Fused, |config| config.postgres.statement_timeout_ms = 3_000).await;
+    for (queue, ordered) in [("events", true), ("jobs", false)] {
+        broker.configure(queue, json!({ "ordered": ordered })).await;
+        broker.push_ids(queue, "p", ["m0"]).await;
+        let message = &broker.pop(&Pop::queue(queue).group(GROUP).all()).await.messages[0];
+        let mut open = broker.db.pool.begin().await.unwrap();
+        sqlx::query("SELECT queen.ack($1)").bind(&message.lease_id).execute(&mut *open).await.unwrap();
+        let blocked = broker.ack_one(GROUP, message.item("failed")).await;
+        assert_eq!(blocked.code.as_deref(), Some("retryable"), "{blocked:?}");
+        open.rollback().await.unwrap();
+        settle(&broker, false, vec![message.item("failed")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_fails_behind_a_removed_one_keeps_its_counts() {
+    let broker = jobs(true, 3, json!({})).await;
+    let removal = broker.try_send(Method::DELETE, "/api/v1/resources/queues/jobs/partitions/p/messages/m1", None);
+    removal.await.unwrap().expect(200);
+    let messages = broker.pop(&pop()).await.messages;
+    settle(&broker, false, vec![messages[0].item("completed"), nack(&messages[1], "failed", true)]).await;
+    for failures in 1..3 {
+        let job = &broker.pop(&pop().wait_ms(30_000)).await.messages[0];
+        assert_eq!((job.offset, job.attempt, job.failures), (Some(2), Some(failures + 1), Some(failures)));
+        settle(&broker, false, vec![nack(job, "failed", true)]).await;
+    }
 }

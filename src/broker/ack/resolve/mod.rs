@@ -241,6 +241,8 @@ fn error_of(error: &StoreError) -> AckError {
     match error.fence() {
         Some(fence) => AckError::Fenced(fence),
         None if error.is_connection() => AckError::Pool,
+        // A full disk refuses dead letters for long, and resending them would delay the acks that let retention free it.
+        None if error.may_succeed_later() && !error.is_disk_full() => AckError::Transient(error.message().into()),
         None => AckError::Database(error.message().into()),
     }
 }

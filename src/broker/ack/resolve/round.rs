@@ -143,7 +143,7 @@ impl Settler {
                 return outcomes;
             }
         }
-        let error = AckError::Database("too many concurrent acks on one partition; send the ack again".into());
+        let error = AckError::Transient("too many concurrent acks on one partition; send the ack again".into());
         vec![Err(Refused(None, error))]
     }
 
