@@ -1,5 +1,6 @@
 """Several queues, wrappers, batches, draining, later jobs and conflation."""
 
+import asyncio
 import contextlib
 import contextvars
 from datetime import UTC, datetime, timedelta
@@ -108,13 +109,31 @@ def a_batch_commits_its_acks_in_part(t):
     async def handle(jobs):
         for part, commit in ((jobs[:1], True), (jobs[1:], len(jobs) < 3)):
             async with t.transaction(commit) as connection:
-                for job in part[-1:] if t.ordered else part:
+                for job in part:
                     await result(job.ack(connection))
             t.seen.extend(job.id for job in part if commit)
 
     t.push("a1", "a2", "a3")
     t.complete(handle, size=3, retry_delays=[], lease_seconds=6)
     equal(sorted(t.seen), ["a1", "a2", "a3"])
+
+
+@trial
+def an_ack_in_a_batch_overtakes_no_other(t):
+    forwarded = t.regent.queue(f"{t.name}.next")
+
+    async def handle(jobs):
+        if len(jobs) == 6:
+            with contextlib.suppress(TransactionError):
+                await result((last := jobs.pop()).ack_and_push(forwarded.message(last.id)))
+        acks = [job.ack_and_push(forwarded.message(job.id)) for job in jobs]
+        await result(t.blocking or asyncio.gather(*acks))
+
+    t.push(*(names := [f"a{n}" for n in range(6)]))
+    t.complete(handle, size=6, retry_delays=[])
+    t.queue = forwarded
+    t.drain()
+    equal(t.seen, names)
 
 
 @on_both_kinds

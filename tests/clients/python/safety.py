@@ -45,6 +45,21 @@ def a_hung_handler_fails_and_cannot_ack(t):
 
 
 @on_both_kinds
+def a_hung_transaction_delays_no_other_ack(t):
+    async def handle(job):
+        if job.id == "a":
+            async with t.transaction() as connection:
+                await result(job.ack(connection))
+                await t.hang()
+
+    t.push("a")
+    t.work(handle, timeout_seconds=4, lease_seconds=600)
+    until(lambda: t.has_logged("abandoned"))
+    t.push("b")
+    until(lambda: t.depth() == 1)
+
+
+@on_both_kinds
 def a_job_that_keeps_losing_its_lease_ends(t):
     t.gateway().faults["lease"] += [respond(200, {"success": False})] * 99
     t.push("a")
@@ -130,6 +145,7 @@ def a_serialization_failure_names_its_remedy(t):
 @on_both_kinds
 def the_id_survives_replays(t):
     async def handle(job):
+        await result(t.regent.queue(f"{t.name}.next").push(1, headers=job.headers))
         t.seen.append(job.id)
         raise DeadLetter("no")
 

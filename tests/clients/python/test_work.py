@@ -111,7 +111,7 @@ class Decisions(unittest.TestCase):
     def test_a_lane_goes_on_only_if_its_own_ack_committed(self):
         for code in ("already_completed", None, "lease_lost", "rejected", "retryable"):
             run = self.holding(["a1", "a2"]).take(0)
-            run.jobs[0]._begin_ack("sql")
+            run.jobs[0]._own_ack = "sql"
             self.consumer.finish(run, None, 0)
             self.assertIsNone(self.consumer.take(0))
             self.acks(0, code)
@@ -120,9 +120,17 @@ class Decisions(unittest.TestCase):
     def test_the_last_own_ack_is_checked_only_before_a_renewal(self):
         consumer = self.holding("ab", concurrency=2)
         run, _slow = consumer.take(0), consumer.take(0)
-        run.jobs[0]._begin_ack("sql")
+        run.jobs[0]._own_ack = "sql"
         consumer.finish(run, None, 0)
         self.assertEqual((self.acks(1), self.acks(11)), ([], [("a", "failed", True)]))
+
+    def test_a_hung_transaction_keeps_neither_a_slot_nor_other_acks_waiting(self):
+        consumer = self.holding(["a1", "a2", "b"], timeout_seconds=0.2)
+        consumer.take(0).jobs[0]._own_ack = "sql"
+        (unanswered,) = consumer.exchanges(0.3)
+        self.assertEqual([ack["status"] for ack in json.loads(next(unanswered.steps).body)["acknowledgments"]], ["failed", "retry"])
+        consumer.finish(consumer.take(0.3), None, 0.3)
+        self.assertEqual(self.acks(0.3), [("b", None, None)])
 
     def test_a_batch_starts_when_it_is_full_or_due(self):
         consumer = self.holding("abc", size=2, wait=5, concurrency=2)

@@ -1,5 +1,6 @@
 import threading
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, Generic, Literal
 
@@ -7,16 +8,20 @@ from . import _sql
 from ._api import Api, Steps, read_object
 from ._errors import TransactionError
 from ._json import Json, encode
-from ._message import Message, T, timers
+from ._message import ORIGINAL_ID, Message, T, timers
+
+TURN_SECONDS = 0.01
 
 
 class BaseJob(Generic[T]):
     # How the handler has acknowledged the job by itself. Only the broker knows whether an ack from SQL has committed.
     _own_ack: Literal["none", "sql", "sent", "done"] = "none"
+    _ack_call: Literal["running", "returned"] | None = None
     # Why the worker has reported the job without waiting for its handler.
     _given_up: str | None = None
-    # The jobs of the same ordered partition in a batch, including this one.
-    _siblings: Sequence["BaseJob[Any]"] = ()
+    # The neighbours from the same ordered partition in a batch.
+    _previous: "BaseJob[Any] | None" = None
+    _next: "BaseJob[Any] | None" = None
     _follows_failure = False
 
     def __init__(self, queue: str, delivery: Json) -> None:
@@ -24,7 +29,7 @@ class BaseJob(Generic[T]):
         self.queue = queue
         self.data: T = delivery["data"]
         self.headers: Mapping[str, str] = delivery.get("headers", {})
-        self.id: str = self.headers.get("queen-original-transaction-id", delivery["transactionId"])
+        self.id: str = self.headers.get(ORIGINAL_ID, delivery["transactionId"])
         """The id that the producer gave, also after a replay."""
         self.partition: str = delivery["partition"]
         self.attempt: int = delivery.get("attempt") or delivery["deliveryAttempt"]
@@ -41,24 +46,44 @@ class BaseJob(Generic[T]):
     def fail(self, error: BaseException | str) -> None:
         """Fails this job of a batch, as raising `error` would. On an ordered queue, the later jobs of its partition run again too."""
         self.error = error if isinstance(error, BaseException) else Exception(error)
-        if self._siblings and not self._follows_failure:
-            for later in self._siblings[self._siblings.index(self) + 1 :]:
-                later._follows_failure = True
+        later = self._next
+        while later and not later._follows_failure:
+            later._follows_failure, later = True, later._next
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(id={self.id!r}, partition={self.partition!r}, attempt={self.attempt})"
 
-    def _begin_ack(self, how: Literal["sql", "sent"]) -> None:
-        if reason := self._given_up or (self._follows_failure and "that would complete an earlier job of its partition, which failed"):
-            raise TransactionError(f"job {self.id} cannot be acknowledged: {reason}", "ack_rejected")
+    def _begin_ack(self, how: Literal["sql", "sent"]) -> Steps[None]:
+        """Waits for the ack of the previous job, which this one would otherwise complete without its writes or pushes."""
+        previous, has_waited = self._previous, False
+        while previous and previous._ack_call == "running" and not self._given_up:
+            has_waited = True
+            yield TURN_SECONDS
+        # A handler may go on after it has seen `ack_and_push` fail, as with a duplicate.
+        is_in_turn = not previous or previous._ack_call == "returned" or (previous._own_ack == "sent" and not has_waited)
+        if self._given_up or self._follows_failure or not is_in_turn:
+            reason = self._given_up or "that would complete an earlier job of its partition, which failed or is not acknowledged"
+            error = TransactionError(f"job {self.id} cannot be acknowledged: {reason}", "ack_rejected")
+            self.fail(error)
+            raise error
         self._own_ack = how
+
+    @contextmanager
+    def _acknowledging(self) -> Iterator[None]:
+        self._ack_call = "running"
+        try:
+            yield
+        except BaseException:
+            self._ack_call = None
+            raise
+        self._ack_call = "returned"
 
     def _ack_and_push(self, api: Api, messages: Sequence[Message[Any]]) -> Steps[None]:
         ack = {name: self._delivery[name] for name in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
         pushes = [{"type": "push", **message.item} for message in messages if "timerKey" not in message.item]
         keyed = timers(messages)
         body = encode({"operations": [{"type": "ack", **ack}, *pushes], **({"timers": keyed} if keyed else {})})
-        self._begin_ack("sent")
+        yield from self._begin_ack("sent")
         result = yield from api.send("POST", "/api/v1/transaction", body, read_object("success"), "work")
         if not result["success"]:
             raise TransactionError(result["error"], result["reason"])
@@ -76,12 +101,14 @@ class Job(BaseJob[T]):
 
     def ack(self, connection: object) -> None:
         """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
-        self._begin_ack("sql")
-        _sql.ack(self._delivery).run(connection)
+        with self._acknowledging():
+            self._run(self._begin_ack("sql"))
+            _sql.ack(self._delivery).run(connection)
 
     def ack_and_push(self, *messages: Message[Any]) -> None:
         """Completes the job and pushes the messages, all in one commit."""
-        self._run(self._ack_and_push(self._api, messages))
+        with self._acknowledging():
+            self._run(self._ack_and_push(self._api, messages))
 
 
 class AsyncJob(BaseJob[T]):
@@ -93,9 +120,11 @@ class AsyncJob(BaseJob[T]):
 
     async def ack(self, connection: object) -> None:
         """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
-        self._begin_ack("sql")
-        await _sql.ack(self._delivery).run_async(connection)
+        with self._acknowledging():
+            await self._run(self._begin_ack("sql"))
+            await _sql.ack(self._delivery).run_async(connection)
 
     async def ack_and_push(self, *messages: Message[Any]) -> None:
         """Completes the job and pushes the messages, all in one commit."""
-        await self._run(self._ack_and_push(self._api, messages))
+        with self._acknowledging():
+            await self._run(self._ack_and_push(self._api, messages))

@@ -9,6 +9,7 @@ from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 from ._json import Json, encode
 
 T = TypeVar("T")
+ORIGINAL_ID = "queen-original-transaction-id"
 
 
 class MessageOptions(TypedDict, total=False):
@@ -47,6 +48,9 @@ class Message(Generic[T]):
         self.item: Json = {"queue": queue, "transactionId": id or _uuid7(), "payload": data}
         if partition is not None:
             self.item["partition"] = partition
+        if headers and ORIGINAL_ID in headers:
+            # A handler passes on the headers of a replayed job, and the broker refuses those that the replay added.
+            headers = {name: value for name, value in headers.items() if name not in (ORIGINAL_ID, "queen-only-group")}
         if headers:
             self.item["headers"] = dict(headers)
         if delay and milliseconds(delay) > 0:

@@ -42,6 +42,8 @@ class Consumer:
         self.empty_at = -math.inf
         self._pace, self._backlog = Pace(plan.concurrency), Backlog()
         self._pops, self._acks = Pops(api, plan), Acks(api, plan, self._checked)
+        # A handler that was given up after its ack from SQL may still hold a lock. Its nack must not hold up the other acks.
+        self._locked_acks = Acks(api, plan, self._checked)
         self._leases: set[Lease] = set()
         self._runs: set[Run] = set()
         # Lanes that keep their slot until the broker has said whether a handler's own ack committed.
@@ -58,15 +60,14 @@ class Consumer:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._backlog or self._acks)
+        return bool(self._backlog or self._acks or self._locked_acks)
 
     def exchanges(self, now: float) -> list[Exchange]:
         self._tick_if_due(now)
         if self._is_stopping:
             self._wind_down(now)
         wanted, self._renewals = self._renewals, []
-        if acks := self._acks.exchange(now):
-            wanted.append(acks)
+        wanted += filter(None, (self._acks.exchange(now), self._locked_acks.exchange(now)))
         if not (self._pop or self._is_stopping) and now >= self._pop_after and (batch := self._demand()):
             self._pop, self._popped_at, self._stalled = Exchange(self._pops.send(batch), partial(self._popped, batch)), now, 0
             wanted.append(self._pop)
@@ -183,6 +184,10 @@ class Consumer:
                 lane.lease.unchecked.append((lane, jobs))
             else:
                 self._report(lane, jobs, raised, run.is_interrupted, now)
+            if lane.deliveries and _may_hold_a_lock(jobs):
+                # The slot must not wait for a hung transaction.
+                self._locked_acks.add(lane, lane.deliveries[0], {**NOT_STARTED, "probe": True}, now)
+                lane.deliveries.clear()
             if lane.checks and lane.deliveries:
                 self._checking.add(lane)
             else:
@@ -191,13 +196,14 @@ class Consumer:
     def _report(self, lane: Lane, jobs: list[BaseJob[Any]], raised: BaseException | None, is_interrupted: bool, now: float) -> None:
         # A handler's own ack also covers the earlier jobs of its lane.
         last = {job._own_ack: index for index, job in enumerate(jobs)}
+        acks = self._locked_acks if _may_hold_a_lock(jobs) else self._acks
         for index in range(last.get("done", -1) + 1, len(jobs)):
             job, in_sql = jobs[index], index <= last.get("sql", -1)
             error: BaseException | str | None = raised if job.error is None else job.error
             if error is None and in_sql:
                 error = NOT_COMMITTED
             if error is None and not is_interrupted:
-                self._acks.add(lane, job._delivery, None, now)
+                acks.add(lane, job._delivery, None, now)
                 continue
             # An interrupted handler may have returned early, so its job is not complete.
             nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, self.plan.retry_delay_ms(job.failures))
@@ -205,7 +211,7 @@ class Consumer:
                 # This tells the broker that the later jobs of the partition have not started.
                 nack = {**nack, "started": True}
             is_check = in_sql or index <= last.get("sent", -1)
-            self._acks.add(lane, job._delivery, nack, now, is_check)
+            acks.add(lane, job._delivery, {**nack, "probe": True} if is_check else nack, now, is_check)
             lane.checks += is_check
             if not is_check:
                 # The nack releases the rest of the lane.
@@ -314,3 +320,7 @@ class Consumer:
             self._pop = None
         if not (self._pop or self._runs):
             self._acks_deadline = min(self._acks_deadline, now + LAST_ACKS_SECONDS)
+
+
+def _may_hold_a_lock(jobs: list[BaseJob[Any]]) -> bool:
+    return jobs[0]._given_up is not None and any(job._own_ack == "sql" for job in jobs)

@@ -1,4 +1,5 @@
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
 from .._errors import RetryLater
@@ -24,8 +25,8 @@ class Run:
         # The runner sets this.
         self.cancel: Callable[[str], object] | None = None
         for _, jobs in parts:
-            for job in jobs if len(jobs) > 1 else ():
-                job._siblings = jobs
+            for earlier, later in pairwise(jobs):
+                earlier._next, later._previous = later, earlier
 
     def __str__(self) -> str:
         others = f" and {len(self.jobs) - 1} more" if len(self.jobs) > 1 else ""
