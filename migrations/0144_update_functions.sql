@@ -5,6 +5,90 @@ DROP FUNCTION queen.take_messages(int, int, bigint[], uuid, uuid[], float8[], in
 
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
+-- src/store/admin/functions/jobs.sql
+CREATE OR REPLACE FUNCTION queen.change_job(part bigint, reader int, target bigint, lease uuid, gives_up boolean, takes_batch boolean,
+    OUT outcome text)
+LANGUAGE plpgsql SET lock_timeout = '200ms' AS $$
+DECLARE
+    at constant timestamptz := clock_timestamp();
+    taken_lease constant uuid := overlay(lease::text PLACING '8' FROM 15);
+    keeps_rest boolean;
+    reader_name text;
+    conflates boolean;
+    first bigint;
+    c record;
+    d record;
+BEGIN
+    outcome := 'gone';
+    SELECT name, conflation INTO reader_name, conflates FROM queen.consumer_groups
+    WHERE id = reader AND (NOT fenced OR queen.check_queue(queue_id));
+    -- An application that calls queen.ack can keep a leased cursor locked for long.
+    PERFORM FROM queen.log_consumers WHERE partition_id = part AND group_id BETWEEN reader AND reader AND worker_id IS NOT NULL
+    ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE NOWAIT;
+    SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = part AND group_id BETWEEN reader AND reader
+    ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+    IF NOT FOUND OR conflates IS NULL OR target <= c.committed THEN
+        RETURN;
+    END IF;
+
+    IF c.handed_out IS NOT NULL THEN
+        SELECT ctid, lease_id, lease_id IS NOT NULL AND due_at > at AS is_live INTO d FROM queen.deliveries
+        WHERE partition_id = part AND group_id = reader AND log_offset = target LIMIT 1 FOR UPDATE NOWAIT;
+        IF NOT FOUND OR d.is_live AND d.lease_id IS DISTINCT FROM lease THEN
+            RETURN;
+        ELSIF gives_up THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+        ELSIF d.lease_id IS NULL THEN
+            UPDATE queen.deliveries SET started_at = least(started_at, at), due_at = least(due_at, at) WHERE ctid = d.ctid;
+        ELSIF d.is_live THEN
+            UPDATE queen.deliveries SET lease_id = NULL, is_final = false, started_at = at, due_at = at WHERE ctid = d.ctid;
+        END IF;
+        IF EXISTS (SELECT FROM queen.deliveries WHERE lease_id = d.lease_id) THEN
+            INSERT INTO queen.leases (id, partition_ids, expires_at) VALUES (d.lease_id, '{}', at) ON CONFLICT DO NOTHING;
+        END IF;
+        PERFORM queen.note_due(part, reader, at);
+    ELSIF c.lease_expires_at > at AND (c.worker_id IN (lease, taken_lease)) IS NOT TRUE THEN
+        RETURN;
+    ELSIF gives_up THEN
+        first := greatest(c.committed + 1, (SELECT log_start FROM queen.log_partitions WHERE id BETWEEN part AND part ORDER BY id DESC LIMIT 1));
+        IF NOT conflates AND target > first + cardinality(queen.hidden_offsets(part, reader, first, target - 1)) THEN
+            outcome := 'behind';
+            RETURN;
+        END IF;
+        keeps_rest := takes_batch AND c.worker_id IN (lease, taken_lease) AND c.batch_end - target > (
+            SELECT count(*) FROM queen.group_replays
+            WHERE partition_id = part AND log_offset BETWEEN target + 1 AND c.batch_end AND group_name <> reader_name);
+        UPDATE queen.log_consumers SET committed = target, total_consumed = total_consumed + (target - committed), batch_retry_count = 0,
+            attempts = CASE WHEN attempt_end > target THEN attempts END, attempt_start = CASE WHEN attempt_end > target THEN attempt_start END,
+            attempt_end = CASE WHEN attempt_end > target THEN attempt_end END, last_error = NULL,
+            released_end = greatest(released_end, batch_end),
+            batch_end = CASE WHEN keeps_rest THEN batch_end END, worker_id = CASE WHEN keeps_rest THEN taken_lease END,
+            lease_expires_at = CASE WHEN keeps_rest THEN at + interval '1 minute' END,
+            lease_acquired_at = CASE WHEN keeps_rest THEN at END, not_before = NULL
+        WHERE ctid = c.ctid;
+    -- An expired lease stays, because the next claim counts it against maxDeliveries.
+    ELSIF c.worker_id IS NULL OR c.lease_expires_at > at THEN
+        UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end),
+            batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL
+        WHERE ctid = c.ctid;
+    END IF;
+    outcome := 'done';
+EXCEPTION WHEN lock_not_available THEN
+    outcome := 'locked';
+END $$;
+GRANT EXECUTE ON FUNCTION queen.change_job(bigint, int, bigint, uuid, boolean, boolean) TO PUBLIC;
+
+-- src/store/admin/functions/jobs.sql
+CREATE OR REPLACE FUNCTION queen.change_job(part bigint, reader int, target bigint, lease uuid, gives_up boolean,
+    OUT outcome text, OUT partitions bigint[], OUT groups int[])
+LANGUAGE plpgsql AS $$
+BEGIN
+    outcome := queen.change_job(part, reader, target, lease, gives_up, false);
+    partitions := ARRAY[part];
+    groups := ARRAY[reader];
+END $$;
+GRANT EXECUTE ON FUNCTION queen.change_job(bigint, int, bigint, uuid, boolean) TO PUBLIC;
+
 -- src/store/pop/functions/later_failures.sql
 CREATE OR REPLACE FUNCTION queen.later_failures(first bigint, failed bigint, expired_ends bigint[], lease_id uuid, INOUT retries int,
     OUT marks bigint[], OUT ends_before bigint, OUT is_marked boolean)
@@ -224,6 +308,38 @@ BEGIN
         'queen.ack(text, text, text, boolean, bigint, text, text), queen.ack_offset TO %s', role);
 END $$;
 REVOKE ALL ON PROCEDURE queen.grant_ack FROM PUBLIC;
+
+-- src/store/unordered/functions/ack.sql
+CREATE OR REPLACE FUNCTION queen.ack_deliveries(owner uuid, lease uuid) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    total bigint;
+    is_valid boolean;
+    nacked bigint[];
+BEGIN
+    -- After a nack, the caller may have skipped the rest of that partition, which must then not be completed.
+    SELECT coalesce(array_agg(partition_id), '{}') INTO nacked FROM queen.staged_acks
+    WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND comes_again AND NOT keeps_lease;
+    WITH seen AS MATERIALIZED (SELECT group_id, count(*) AS messages FROM queen.deliveries WHERE lease_id = lease GROUP BY group_id),
+    finished AS (
+        DELETE FROM queen.deliveries WHERE lease_id = lease AND (SELECT bool_and(queen.owns_group(owner, group_id)) FROM seen)
+        RETURNING partition_id, group_id, due_at),
+    staged AS (
+        INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, completed)
+        SELECT partition_id, group_id, lease, true, false, count(*) FROM finished GROUP BY partition_id, group_id)
+    SELECT count(*), min(due_at) > clock_timestamp() AND count(*) = (SELECT sum(messages) FROM seen) AND bool_and(partition_id <> ALL (nacked))
+    INTO total, is_valid FROM finished;
+    -- A row in queen.leases means that an operator has taken a message from the lease (queen.change_job).
+    IF NOT is_valid OR EXISTS (SELECT FROM queen.leases WHERE id = lease) THEN
+        PERFORM queen.refuse_lease();
+    -- Without messages, the call is valid only if this transaction has acknowledged them one by one.
+    ELSIF total = 0 AND NOT EXISTS (
+        SELECT FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND is_over) THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+    PERFORM queen.ring();
+    RETURN total;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_deliveries FROM PUBLIC;
 
 -- src/store/unordered/functions/ack.sql
 CREATE OR REPLACE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint,

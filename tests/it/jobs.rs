@@ -204,7 +204,7 @@ async fn a_change_that_could_lose_or_repeat_work_is_refused() {
             assert!(act(&broker, queue, "dead-letter", second()).await.expect(409).text.contains("earlier messages"));
         }
         let mut tx = broker.db.pool.begin().await.unwrap();
-        sqlx::query("SELECT queen.ack($1, 'm0')").bind(&lease).execute(&mut *tx).await.unwrap();
+        sqlx::query("SELECT queen.ack($1, 'm1')").bind(&lease).execute(&mut *tx).await.unwrap();
         assert!(act(&broker, queue, "retry", second()).await.expect(409).text.contains("another transaction"));
         tx.rollback().await.unwrap();
         act(&broker, queue, "retry", second()).await.expect(200);
@@ -235,4 +235,43 @@ async fn the_console_and_the_command_line_show_and_change_jobs() {
     run(&broker, 0, &["group", "g", "--dead-letter", "--all", "--yes"], b"").await;
     assert_eq!(state(&broker, "unordered", "a", "m").await["state"], "running");
     assert_eq!(state(&broker, "unordered", "b", "m").await["state"], "dead_letter");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_action_on_one_unordered_job_leaves_its_neighbours_with_their_worker() {
+    let broker = with_queues(false).await;
+    for verb in ["retry", "dead-letter"] {
+        broker.push_ids("unordered", verb, numbered("m", 0..3)).await;
+        let held = take(&broker, "unordered", verb, 3).await;
+        act(&broker, "unordered", verb, json!({ "partition": verb, "transactionId": "m1" })).await.expect(200);
+        assert_eq!(list(&broker, "unordered", "state=running").await["total"], 2);
+
+        let whole = sqlx::query("SELECT queen.ack($1)").bind(&held[0].lease_id).execute(&broker.db.pool).await;
+        assert!(whole.unwrap_err().to_string().contains("invalid or expired lease"));
+        let mut taken = nack(&held[1], "");
+        taken["status"] = json!("completed");
+        let reply = broker.post_json("/api/v1/transaction", &json!({ "operations": [taken] })).await;
+        assert_eq!(reply.json()["success"], false);
+
+        let results = broker.ack("g", held.iter().map(|message| message.item("completed")).collect()).await;
+        assert!(results[0].success && results[2].success, "{results:?}");
+        assert_ne!(state(&broker, "unordered", verb, "m1").await["state"], "completed");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_lettering_all_releases_no_job_that_it_has_yet_to_reach() {
+    let broker = with_queues(false).await;
+    let all = || json!({ "all": true, "state": "running" });
+    for (queue, _) in KINDS {
+        broker.push_ids(queue, "p", numbered("m", 0..61)).await;
+        take(&broker, queue, "p", 60).await;
+        // Interrupts the action after its first transaction.
+        broker.db.execute("ALTER TABLE queen.dead_letters ADD CONSTRAINT stop CHECK (log_offset < 50) NOT VALID").await;
+        assert_ne!(act(&broker, queue, "dead-letter", all()).await.status, 200);
+        assert_eq!(list(&broker, queue, "state=running").await["total"], 10, "{queue}");
+        broker.db.execute("ALTER TABLE queen.dead_letters DROP CONSTRAINT stop").await;
+        assert_eq!(act(&broker, queue, "dead-letter", all()).await.json()["jobs"], 10);
+        assert_eq!(take(&broker, queue, "p", 60).await[0].transaction_id, "m60");
+    }
 }

@@ -52,6 +52,8 @@ const WRITERS: &[(&str, &[Guard])] = &[
     ("letter-sql", &[Disk]),
     ("letter-sql-unordered", &[Disk]),
     ("letter-expiry", &[Disk]),
+    ("letter-operator", &[Disk]),
+    ("letter-operator-unordered", &[Disk]),
     // These belong to no queue, and are never encrypted.
     ("key", &[Disk]),
     ("trace", &[Disk]),
@@ -144,6 +146,10 @@ impl Bench {
             "letter-ack" => post("/api/v1/ack", nack),
             "letter-transaction" => post("/api/v1/transaction", json!({"operations": [nack]})),
             "letter-sql" => Write::Sql(format!("SELECT queen.ack('{}', 'm', 'dlq')", popped.lease_id)),
+            "letter-operator" => post(
+                &format!("/api/v1/consumer-groups/g/queues/{queue}/jobs/dead-letter"),
+                json!({"all": true, "state": "running"}),
+            ),
             "letter-expiry" => {
                 self.merge(queue, json!({"maxDeliveries": 1})).await;
                 Write::Pop(Pop::partition(queue, "Default").group("g").wait_ms(2_000))

@@ -6,23 +6,25 @@ use std::time::{Duration, Instant};
 
 use super::{Job, JobRange, JobRow, JobState, Jobs};
 use crate::broker::ack::Release;
-use crate::broker::ack::outcome::Change;
+use crate::broker::ack::outcome::{Change, LetterSpace, letter_of};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::BrokerResult;
 use crate::broker::statistics::totals::Count;
 use crate::ids::LeaseId;
+use crate::store::StoreError;
 use crate::store::ack::letters::FiledLetter;
 use crate::store::admin::jobs::{CHANGES_MAX, JobOutcome};
 
 const PAGE_JOBS: usize = 1_000;
-/// Ending a lease makes its jobs on later pages pending, so that they are no longer selected.
+/// A later page would also select the jobs that consumers have started since the request began.
 const PAGE_RUNNING_JOBS: usize = 10_000;
 const ROW_BYTES: usize = 2 << 10;
 /// A transaction takes no further dead letter above this size.
 const LETTER_BYTES_MAX: usize = 256 << 10;
 /// A request starts no further transaction after this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const DISK_FULL: &str = "the database's disk is too full for dead letters; delete messages or free disk space";
 const DEFAULT_REASON: &str = "Dead-lettered by an operator";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,11 @@ impl ActionReport {
                 "the queue is ordered, and earlier messages of the partition must be acknowledged or dead-lettered first"
             }
         };
+        // A skipped job is the real reason why those behind it are skipped.
+        self.skip(self.skip_reason.filter(|_| outcome == JobOutcome::Behind).unwrap_or(reason));
+    }
+
+    fn skip(&mut self, reason: &'static str) {
         self.skipped += 1;
         self.skip_reason = Some(reason);
     }
@@ -63,10 +70,10 @@ impl Jobs {
     /// Applies the action to each job of the range once. If this is cancelled, waiting pops may not be woken.
     pub async fn apply(&self, queue: &Queue, mut range: JobRange, action: JobAction) -> BrokerResult<ActionReport> {
         let (deadline, mut report) = (Instant::now() + REQUEST_TIMEOUT, ActionReport::default());
-        let limit = match range.states.as_slice() {
-            _ if range.to == Some(range.from.1) => 1,
-            [JobState::Running] => PAGE_RUNNING_JOBS,
-            _ => PAGE_JOBS,
+        let (limit, takes_batches) = match range.states.as_slice() {
+            _ if range.to == Some(range.from.1) => (1, false),
+            [JobState::Running] => (PAGE_RUNNING_JOBS, true),
+            _ => (PAGE_JOBS, false),
         };
         let _held = self.memory.take(Purpose::Request, limit * ROW_BYTES + 3 * LETTER_BYTES_MAX).await?;
         loop {
@@ -81,7 +88,7 @@ impl Jobs {
                 if Instant::now() > deadline {
                     return Ok(report);
                 }
-                self.apply_to_first(queue, &mut rows, action, &mut report).await?;
+                self.apply_to_first(queue, &mut rows, action, takes_batches, &mut report).await?;
             }
             let Some(next) = next else { return Ok(ActionReport { is_complete: true, ..report }) };
             range.from = next;
@@ -94,6 +101,7 @@ impl Jobs {
         queue: &Queue,
         rows: &mut std::vec::IntoIter<JobRow>,
         action: JobAction,
+        takes_batches: bool,
         report: &mut ActionReport,
     ) -> BrokerResult<()> {
         // The segment's reservation also covers a last letter that exceeds the size limit.
@@ -111,34 +119,41 @@ impl Jobs {
             }
             let Job { row, last_error } = self.job(queue, row);
             let reason = last_error.as_deref().unwrap_or(DEFAULT_REASON);
-            let Some(letter) = self.read_message(&row, reason, &mut segment).await? else {
+            let Some(source) = self.segment_of(&row, &mut segment).await? else {
                 report.add(JobOutcome::Gone);
                 continue;
             };
-            bytes += letter.payload.len() + letter.headers.as_ref().map_or(0, String::len);
+            let space = LetterSpace::Reserve(&self.store);
+            let letter = match letter_of(space, source, row.partition, row.offset, &row.group_name, reason) {
+                Err(StoreError::Refused { .. }) => {
+                    report.skip(DISK_FULL);
+                    continue;
+                }
+                letter => letter?,
+            };
+            bytes += letter.bytes();
             // A dead letter's retry count omits its last attempt.
             let retry_count = (row.failures - i32::from(row.lease_id.is_none())).max(0);
             let filed = FiledLetter { partition: row.partition, retry_count, letter };
             changes.push((row, Some(filed)));
         }
-        if changes.is_empty() { Ok(()) } else { self.commit(queue, &changes, report).await }
+        if changes.is_empty() { Ok(()) } else { self.commit(queue, &changes, takes_batches, report).await }
     }
 
     async fn commit(
         &self,
         queue: &Queue,
         changes: &[(JobRow, Option<FiledLetter>)],
+        takes_batches: bool,
         report: &mut ActionReport,
     ) -> BrokerResult<()> {
-        let written = self.store.change_jobs(changes).await;
+        let written = self.store.change_jobs(changes, takes_batches).await;
         // A failed write may have committed, so its cursors are announced too.
-        let mut cursors: HashSet<_> =
-            changes.iter().map(|(job, _)| ((job.partition, job.group), job.lease_id)).collect();
+        let cursors: HashSet<_> = changes.iter().map(|(job, _)| ((job.partition, job.group), job.lease_id)).collect();
         let mut letters = 0;
-        for ((job, letter), changed) in changes.iter().zip(written.iter().flatten()) {
-            cursors.extend(changed.cursors().map(|cursor| (cursor, job.lease_id)));
-            letters += u64::from(letter.is_some() && changed.outcome == JobOutcome::Done);
-            report.add(changed.outcome);
+        for ((_, letter), outcome) in changes.iter().zip(written.iter().flatten()) {
+            letters += u64::from(letter.is_some() && *outcome == JobOutcome::Done);
+            report.add(*outcome);
         }
         for ((partition, group), lease) in cursors {
             self.ack

@@ -4,22 +4,24 @@
 pub mod actions;
 pub mod lookup;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 
-use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::outcome::with_frame;
 use crate::broker::ack::{AckPipeline, last_errors};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::Inspection;
 use crate::broker::messages::encryption::Encryption;
+use crate::broker::messages::segment::Frames;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{PartitionId, QueueName};
 use crate::store::Store;
 pub use crate::store::admin::jobs::{JobRange, JobRow, JobState};
-use crate::store::dead_letters::{LetterSource, NewDeadLetter};
+use crate::store::dead_letters::LetterSource;
 
 /// The memory for one listed job with the longest names and error, and for its part of the response.
 const LISTED_BYTES: usize = 16 << 10;
@@ -87,7 +89,12 @@ pub struct JobPage {
 }
 
 /// The segment that was read last, which often holds the next job too.
-type LastSegment = Option<(PartitionId, LetterSource, Held)>;
+struct LastSegment {
+    partition: PartitionId,
+    offsets: Range<i64>,
+    source: LetterSource,
+    _held: Held,
+}
 
 impl Jobs {
     /// Returns the queue if it exists and has this consumer group.
@@ -113,8 +120,9 @@ impl Jobs {
         rows.truncate(limit);
         let (mut jobs, mut segment) = (Vec::new(), None);
         for row in rows {
-            if let Some(message) = self.read_message(&row, "", &mut segment).await? {
-                jobs.push((message.transaction_id, self.job(queue, row)));
+            if let Some(source) = self.segment_of(&row, &mut segment).await? {
+                let id = with_frame(source, row.partition, row.offset, |frame| frame.transaction_text().into_owned())?;
+                jobs.push((id, self.job(queue, row)));
             }
         }
         Ok((JobPage { jobs, total, next }, held))
@@ -127,26 +135,22 @@ impl Jobs {
         Job { row, last_error }
     }
 
-    /// Reads a job's message in the form of a dead letter. Returns `None` if retention has deleted it.
-    async fn read_message(
+    /// Returns the segment that holds a job's message, or `None` if retention has deleted it.
+    async fn segment_of<'s>(
         &self,
         job: &JobRow,
-        reason: &str,
-        last: &mut LastSegment,
-    ) -> BrokerResult<Option<NewDeadLetter>> {
-        let extract = |source: LetterSource| letter_of(source, job.partition, job.offset, &job.group_name, reason);
-        if let Some((partition, source, _)) = last.as_ref()
-            && *partition == job.partition
-            && let Ok(letter) = extract(source.clone())
+        last: &'s mut Option<LastSegment>,
+    ) -> BrokerResult<Option<&'s LetterSource>> {
+        last.take_if(|last| last.partition != job.partition || !last.offsets.contains(&job.offset.0));
+        if last.is_none()
+            && let Some((source, held)) = self.ack.statements().letter_source(job.partition, job.offset).await??
         {
-            return Ok(Some(letter));
+            // The caller reports a damaged segment when it reads its message.
+            let messages =
+                Frames::open(&source.frames).map_or(0, |frames| frames.iter().take_while(Result::is_ok).count());
+            let offsets = source.base.0..source.base.0 + messages as i64;
+            *last = Some(LastSegment { partition: job.partition, offsets, source, _held: held });
         }
-        *last = None;
-        let Some((source, held)) = self.ack.statements().letter_source(job.partition, job.offset).await?? else {
-            return Ok(None);
-        };
-        let letter = extract(source.clone())?;
-        *last = Some((job.partition, source, held));
-        Ok(Some(letter))
+        Ok(last.as_ref().map(|last| &last.source))
     }
 }

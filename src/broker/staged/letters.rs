@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::outcome::{LetterSpace, letter_of};
 use crate::broker::ack::statements::LETTER_COPIES;
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -84,7 +84,14 @@ impl StagedLetters<'_> {
         let mut letters = Vec::new();
         for staged in self.store.read_staged_letters(&ids).await? {
             let (id, partition, retry_count) = (staged.id, staged.partition, staged.retry_count);
-            match letter_of(staged.source, partition, staged.offset, &staged.group_name, &staged.reason) {
+            match letter_of(
+                LetterSpace::Reserved,
+                &staged.source,
+                partition,
+                staged.offset,
+                &staged.group_name,
+                &staged.reason,
+            ) {
                 Ok(letter) => letters.push((id, FiledLetter { partition, retry_count, letter })),
                 Err(error) => {
                     tracing::error!(%error, %id, "could not decode a message that queen.ack sent to the dead-letter queue")

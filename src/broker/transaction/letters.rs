@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use super::bundle::{AckPart, Job, Refusal};
 use super::decide::{Decider, Evaluation, PartEffect};
-use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::outcome::{LetterSpace, letter_of};
 use crate::broker::ack::resolve::decision::dead_letter_reason;
 use crate::broker::ack::statements::{LETTER_COPIES, SOURCE_BYTES};
 use crate::broker::ack::status::AckStatus;
@@ -141,7 +141,14 @@ pub(super) async fn store(append: &mut Append<'_>, letters: Vec<PreparedLetter<'
             source = read_source(append, part, offset, usize::MAX).await?;
         }
         let missing = || corrupt("log_segments", format!("{}/{offset} was not inserted", part.partition));
-        let letter = letter_of(source.ok_or_else(missing)?, part.partition, offset, &part.group, reason)?;
+        let letter = letter_of(
+            LetterSpace::Reserved,
+            &source.ok_or_else(missing)?,
+            part.partition,
+            offset,
+            &part.group,
+            reason,
+        )?;
         rows.push(FiledLetter { partition: part.partition, retry_count, letter });
         reserved.push(memory);
     }

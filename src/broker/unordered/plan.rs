@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::Unordered;
 use super::segments::Segment;
-use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::outcome::{LetterSpace, letter_of};
 use crate::broker::ack::resolve::backoff::RetryDelays;
 use crate::broker::ack::statements::requests::MessagesOf;
 use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
@@ -175,8 +175,9 @@ impl Unordered {
     ) -> BrokerResult<bool> {
         let Some(segment) = self.segment_of(message, segment).await? else { return Ok(false) };
         let partition = message.key.partition;
-        let letter = letter_of(segment.source.clone(), partition, message.offset(), &message.group_name, reason)?;
-        self.store.admit_copy(letter.bytes()).map_err(|full| BrokerError::Failed(full.to_string()))?;
+        let space = LetterSpace::Reserve(&self.store);
+        let letter = letter_of(space, &segment.source, partition, message.offset(), &message.group_name, reason)
+            .map_err(|error| BrokerError::Failed(error.to_string()))?;
         // Waiting for memory while holding some could deadlock with another request that does the same.
         plan.held.push(self.memory.try_take(Purpose::Ack, 2 * letter.payload.len()).ok_or_else(overloaded)?);
         plan.changes.letters.push(FiledLetter { partition, retry_count: message.failures, letter });

@@ -97,7 +97,8 @@ pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
 
 fn buttons(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
     let row = &job.row;
-    let warning = (row.state == JobState::Running).then_some("Ends the lease, but does not stop the consumer");
+    let warning =
+        (row.state == JobState::Running).then_some("Takes the job from its consumer, but does not stop the handler");
     html! {
         @if visitor.rights.may("change-jobs") {
             form.acts method="post" action="change-jobs" {

@@ -93,20 +93,6 @@ pub enum JobOutcome {
     Behind,
 }
 
-#[derive(Debug, FromRow)]
-pub struct ChangedJob {
-    pub outcome: JobOutcome,
-    partitions: Vec<i64>,
-    groups: Vec<i32>,
-}
-
-impl ChangedJob {
-    /// The cursors that may have something to deliver now.
-    pub fn cursors(&self) -> impl Iterator<Item = (PartitionId, GroupId)> {
-        self.partitions.iter().zip(&self.groups).map(|(partition, group)| (PartitionId(*partition), GroupId(*group)))
-    }
-}
-
 impl Store {
     pub async fn group_jobs(&self, range: &JobRange, limit: usize) -> StoreResult<Vec<JobRow>> {
         let query = range.query::<JobRow>(sql_file!("jobs"), i64::try_from(limit).ok());
@@ -119,25 +105,30 @@ impl Store {
     }
 
     /// Finishes the jobs that come with a dead letter and stores it, and makes the others due. `jobs` must be sorted by
-    /// partition id and offset.
-    pub async fn change_jobs(&self, jobs: &[(JobRow, Option<FiledLetter>)]) -> StoreResult<Vec<ChangedJob>> {
+    /// partition id and offset. With `takes_batches`, the rest of an ordered batch stays leased for the next call.
+    pub async fn change_jobs(
+        &self,
+        jobs: &[(JobRow, Option<FiledLetter>)],
+        takes_batches: bool,
+    ) -> StoreResult<Vec<JobOutcome>> {
         let mut tx = self.pool.begin().timed("moving cursors").await?;
-        let changed: Vec<ChangedJob> = sqlx::query_as(
+        let changed: Vec<JobOutcome> = sqlx::query_scalar(
             "SELECT c.* FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::uuid[], $5::boolean[]) \
                WITH ORDINALITY AS u (part, reader, target, lease, gives_up, ord), \
-               queen.change_job(u.part, u.reader, u.target, u.lease, u.gives_up) c ORDER BY u.ord",
+               queen.change_job(u.part, u.reader, u.target, u.lease, u.gives_up, $6) c ORDER BY u.ord",
         )
         .bind(jobs.iter().map(|(job, _)| job.partition.0).collect::<Vec<_>>())
         .bind(jobs.iter().map(|(job, _)| job.group.0).collect::<Vec<_>>())
         .bind(jobs.iter().map(|(job, _)| job.offset.0).collect::<Vec<_>>())
         .bind(jobs.iter().map(|(job, _)| job.lease_id).collect::<Vec<_>>())
         .bind(jobs.iter().map(|(_, letter)| letter.is_some()).collect::<Vec<_>>())
+        .bind(takes_batches)
         .fetch_all(&mut *tx)
         .timed("moving cursors")
         .await?;
         let mut letters: Vec<&FiledLetter> = Vec::new();
-        for ((_, letter), job) in jobs.iter().zip(&changed) {
-            letters.extend(letter.as_ref().filter(|_| job.outcome == JobOutcome::Done));
+        for ((_, letter), outcome) in jobs.iter().zip(&changed) {
+            letters.extend(letter.as_ref().filter(|_| *outcome == JobOutcome::Done));
         }
         if !letters.is_empty() {
             file_letters(&mut tx, &letters).await?;

@@ -70,6 +70,8 @@ impl Store {
     /// after that while the lease is live. The next claim reads a list of one partition (`claim.sql`), and an extension or
     /// renewal keeps `expires_at` at least 59 minutes ahead, whatever the lease's duration. A row that has been expired for
     /// a minute within its first hour was therefore never extended.
+    ///
+    /// A row without partitions comes from `queen.change_job`, and stays while its unordered lease has a message.
     pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<()> {
         loop {
             let deleted = sqlx::query(
@@ -94,6 +96,7 @@ impl Store {
             let deleted: Vec<Uuid> = sqlx::query_scalar(
                 "DELETE FROM queen.leases WHERE id IN ( \
                    SELECT id FROM queen.leases l WHERE id >= $3 AND id < $2 AND CASE \
+                     WHEN partition_ids = '{}' THEN (SELECT 1 FROM queen.deliveries WHERE lease_id = l.id LIMIT 1) IS NULL \
                      WHEN expires_at < clock_timestamp() - interval '1 hour' THEN NOT EXISTS ( \
                        SELECT FROM unnest(partition_ids) AS p (id), LATERAL (SELECT FROM queen.log_consumers \
                          WHERE partition_id = p.id AND worker_id = l.id AND lease_expires_at > now() LIMIT 1) c) \

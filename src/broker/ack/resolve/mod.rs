@@ -33,7 +33,7 @@ use crate::store::ack::letters::FiledLetter;
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::{StoreError, StoreResult};
 use decision::{AckStatus, AckVerdict, Effect, Location, ResolvedItem, verdict};
-use outcome::{Change, letter_of, resolved};
+use outcome::{Change, LetterSpace, letter_of, resolved};
 use round::{Ack, Decided, Refused, WaitingAcks};
 use search::Search;
 
@@ -131,8 +131,8 @@ impl Settler {
         // Report exhausted memory like an exhausted pool, so that the client can retry the ack.
         let read = self.statements.letter_source(partition, at).await?.map_err(|_| StoreError::no_connection())?;
         let Some((source, held)) = read else { return Ok(None) };
-        let letter = letter_of(source, partition, at, group_name, reason)?;
-        self.statements.store.admit_copy(letter.bytes())?;
+        let letter =
+            letter_of(LetterSpace::Reserve(&self.statements.store), &source, partition, at, group_name, reason)?;
         Ok(Some((letter, held)))
     }
 

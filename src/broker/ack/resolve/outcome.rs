@@ -12,13 +12,13 @@ use super::decision::{AckStatus, Effect, Location, Position, ResolvedItem, Retry
 use super::resolver::Resolver;
 use crate::broker::ack::item::{AckItem, Release};
 use crate::broker::ack::last_errors;
-use crate::broker::messages::segment::Frames;
+use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
-use crate::store::StoreResult;
 use crate::store::ack::cursors::{CursorRow, CursorWrite, NotBefore};
 use crate::store::ack::last_errors::LastError;
 use crate::store::dead_letters::{LetterSource, NewDeadLetter};
 use crate::store::error::corrupt;
+use crate::store::{Store, StoreResult};
 
 /// The error text of a dead letter is truncated to this many bytes.
 const REASON_BYTES_MAX: usize = 65_536;
@@ -126,14 +126,13 @@ pub fn last_error_of(effect: &Effect, resolved: &[ResolvedItem], items: &[AckIte
     (text.is_some() || at > to.next()).then(|| last_errors::plain(at, text))
 }
 
-/// Builds the dead letter for the message at offset `at`, which must be in the segment of `source`.
-pub fn letter_of(
-    source: LetterSource,
+/// Calls `read` with the message at offset `at`, which must be in the segment of `source`.
+pub fn with_frame<T>(
+    source: &LetterSource,
     partition: PartitionId,
     at: Offset,
-    group_name: &str,
-    reason: &str,
-) -> StoreResult<NewDeadLetter> {
+    read: impl FnOnce(Frame<'_>) -> T,
+) -> StoreResult<T> {
     let corrupt = |what: String| corrupt("log_segments", what);
     let frames = Frames::open(&source.frames).map_err(|e| corrupt(format!("{partition}/{}: {e}", source.base)))?;
     let nth = usize::try_from(at.0 - source.base.0).unwrap_or(usize::MAX);
@@ -142,12 +141,33 @@ pub fn letter_of(
         .nth(nth)
         .ok_or_else(|| corrupt(format!("{partition}/{} ends before offset {at}", source.base)))?
         .map_err(|e| corrupt(format!("{partition}/{}: {e}", source.base)))?;
-    Ok(NewDeadLetter {
+    Ok(read(frame))
+}
+
+/// Where a dead letter gets the disk space for its copy of the payload.
+#[derive(Clone, Copy, Debug)]
+pub enum LetterSpace<'a> {
+    /// The letter is refused if the disk is too full.
+    Reserve(&'a Store),
+    /// The disk was checked when the ack was accepted, and the ack can no longer be refused.
+    Reserved,
+}
+
+/// Builds the dead letter for the message at offset `at`, which must be in the segment of `source`.
+pub fn letter_of(
+    space: LetterSpace<'_>,
+    source: &LetterSource,
+    partition: PartitionId,
+    at: Offset,
+    group_name: &str,
+    reason: &str,
+) -> StoreResult<NewDeadLetter> {
+    let letter = with_frame(source, partition, at, |frame| NewDeadLetter {
         id: Uuid::now_v7(),
         tenant: source.tenant,
         queue: source.queue,
-        queue_name: source.queue_name,
-        partition_name: source.partition_name,
+        queue_name: source.queue_name.clone(),
+        partition_name: source.partition_name.clone(),
         group_name: group_name.to_owned(),
         offset: at,
         message_id: frame.id,
@@ -157,7 +177,11 @@ pub fn letter_of(
         reason: storable(reason),
         message_created_at: source.created_at,
         headers: frame.headers.map(str::to_owned),
-    })
+    })?;
+    if let LetterSpace::Reserve(store) = space {
+        store.admit_copy(letter.bytes())?;
+    }
+    Ok(letter)
 }
 
 /// Truncates an error text to the size limit, and replaces NUL characters, which PostgreSQL cannot store.

@@ -38,9 +38,10 @@ BEGIN
         SELECT partition_id, group_id, lease, true, false, count(*) FROM finished GROUP BY partition_id, group_id)
     SELECT count(*), min(due_at) > clock_timestamp() AND count(*) = (SELECT sum(messages) FROM seen) AND bool_and(partition_id <> ALL (nacked))
     INTO total, is_valid FROM finished;
-    -- Without messages, the call is valid only if this transaction has acknowledged them one by one.
-    IF NOT is_valid THEN
+    -- A row in queen.leases means that an operator has taken a message from the lease (queen.change_job).
+    IF NOT is_valid OR EXISTS (SELECT FROM queen.leases WHERE id = lease) THEN
         PERFORM queen.refuse_lease();
+    -- Without messages, the call is valid only if this transaction has acknowledged them one by one.
     ELSIF total = 0 AND NOT EXISTS (
         SELECT FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND is_over) THEN
         PERFORM queen.refuse_lease();

@@ -199,7 +199,6 @@ impl Model {
             self.letters.push((group, id.clone(), (job.failures - i64::from(lease.is_none())).max(0)));
             self.letters.sort();
         }
-        self.release(|job| lease.is_some() && job.lease == lease);
         Some((self.stored[&id].0, id))
     }
 
