@@ -1,5 +1,5 @@
-//! Refuses `dryRun` and `before` on a deleting route that does not support them. Ignoring either would delete data that
-//! the caller meant to keep.
+//! Refuses `dryRun`, `before` and filters on a deleting route that does not support them. Ignoring one would delete data
+//! that the caller meant to keep.
 
 use axum::extract::{FromRequest, Request};
 
@@ -11,6 +11,26 @@ use crate::http::fields::{LAST_WINS, fields};
 use crate::http::json::refuse_safeguards;
 use crate::http::routes::{Method, Route};
 use crate::http::state::AppState;
+
+/// The query parameters with which listings narrow their results.
+const FILTERS: [&str; 14] = [
+    "queue",
+    "partition",
+    "partitionId",
+    "consumerGroup",
+    "group",
+    "namespace",
+    "task",
+    "state",
+    "transactionId",
+    "id",
+    "offset",
+    "limit",
+    "text",
+    "cause",
+];
+/// The routes below these paths act on what those listings show.
+const FILTERED_PATHS: [&str; 4] = ["/api/v1/consumer-groups", "/api/v1/dlq", "/api/v1/messages", "/api/v1/resources"];
 
 fields! {
     struct Fields, check = LAST_WINS;
@@ -54,12 +74,19 @@ fn ignores_body(route: &Route) -> bool {
 
 fn check_query(route: &Route, raw: Option<&str>) -> ApiResult<()> {
     let query = Query::parse(raw)?;
-    let is_declared = |name| route.query.iter().copied().flatten().any(|parameter| parameter.name == name);
+    let is_declared = |name: &str| route.query.iter().copied().flatten().any(|parameter| parameter.name == name);
     if query.boolean("dryRun")?.unwrap_or(query.given("dryRun")) && !is_declared("dryRun") {
         return Err(unsupported("query parameter dryRun"));
     }
     if query.given("before") && !is_declared("before") {
         return Err(unsupported("query parameter before"));
+    }
+    let is_in_path = |name: &str| route.path.contains(&format!("{{{name}}}"));
+    if FILTERED_PATHS.iter().any(|path| route.path.starts_with(path))
+        && let Some(name) =
+            FILTERS.into_iter().find(|name| query.given(name) && !is_declared(name) && !is_in_path(name))
+    {
+        return Err(unsupported(&format!("query parameter {name}")));
     }
     Ok(())
 }

@@ -67,3 +67,20 @@ async fn a_post_that_deletes_refuses_both_fields_in_its_body() {
     }
     broker.post("/api/v1/kv", format!(r#"{{"dryRun": false, "operations": [{{{delete}}}]}}"#)).await.expect(200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_filter_that_would_be_ignored_is_refused() {
+    let broker = TestBroker::start().await;
+    for (method, path, filter, body) in [
+        ("POST", "consumer-groups/g/queues/q/jobs/dead-letter", "partition", r#"{"all": true}"#),
+        ("POST", "consumer-groups/g/queues/q/jobs/retry", "state", r#"{"all": true}"#),
+        ("POST", "consumer-groups/g/queues/q/seek", "partition", r#"{"toEnd": true}"#),
+        ("POST", "dlq/delete", "consumerGroup", r#"{"queue": "q"}"#),
+        ("DELETE", "consumer-groups/g", "queue", ""),
+        ("DELETE", "resources/queues/q", "partition", ""),
+    ] {
+        let target = format!("/api/v1/{path}?{filter}=ann");
+        let reply = broker.try_send(method.parse().unwrap(), &target, Some(body.into())).await.unwrap();
+        assert!(reply.status == 400 && reply.text.contains(filter), "{target}: {}", reply.text);
+    }
+}
