@@ -5,6 +5,41 @@ DROP FUNCTION queen.take_messages(int, int, bigint[], uuid, uuid[], float8[], in
 
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
+-- src/store/ack/functions/last_errors.sql
+CREATE OR REPLACE FUNCTION queen.unless_removed(part bigint, error bytea) RETURNS bytea LANGUAGE plpgsql STRICT AS $$
+BEGIN
+    PERFORM FROM queen.group_replays WHERE partition_id = part AND log_offset = queen.error_offset(error) AND group_name = '';
+    RETURN CASE WHEN NOT FOUND AND queen.error_offset(error) >= (
+        SELECT log_start FROM queen.log_partitions WHERE id BETWEEN part AND part ORDER BY id DESC LIMIT 1) THEN error END;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.unless_removed TO PUBLIC;
+
+-- src/store/ack/functions/last_errors.sql
+CREATE OR REPLACE FUNCTION queen.drop_orphaned_errors(part bigint, low bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    stored_from constant bigint := (SELECT log_start FROM queen.log_partitions WHERE id BETWEEN part AND part ORDER BY id DESC LIMIT 1);
+    below bigint := 2147483648;
+    c record;
+BEGIN
+    -- One backward lookup per cursor skips its old versions.
+    LOOP
+        SELECT ctid, group_id, handed_out, last_error INTO c FROM queen.log_consumers
+        WHERE partition_id = part AND group_id < below ORDER BY group_id DESC LIMIT 1;
+        EXIT WHEN NOT FOUND;
+        below := c.group_id;
+        IF queen.error_offset(c.last_error) < stored_from THEN
+            UPDATE queen.log_consumers SET last_error = NULL
+            WHERE ctid = (SELECT ctid FROM queen.log_consumers WHERE ctid = c.ctid FOR NO KEY UPDATE SKIP LOCKED);
+        END IF;
+        IF c.handed_out >= low THEN
+            UPDATE queen.deliveries SET last_error = NULL WHERE ctid = ANY (ARRAY (
+                SELECT ctid FROM queen.deliveries WHERE partition_id = part AND group_id = c.group_id
+                    AND log_offset >= low AND log_offset < stored_from AND last_error IS NOT NULL FOR UPDATE SKIP LOCKED));
+        END IF;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.drop_orphaned_errors TO PUBLIC;
+
 -- src/store/admin/functions/jobs.sql
 CREATE OR REPLACE FUNCTION queen.change_job(part bigint, reader int, target bigint, lease uuid, gives_up boolean, takes_batch boolean,
     OUT outcome text)

@@ -275,3 +275,24 @@ async fn dead_lettering_all_releases_no_job_that_it_has_yet_to_reach() {
         assert_eq!(take(&broker, queue, "p", 60).await[0].transaction_id, "m60");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_error_does_not_outlive_its_expired_message() {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    for (queue, is_ordered) in KINDS {
+        let options =
+            json!({ "ordered": is_ordered, "retryDelay": "10h", "retentionEnabled": true, "retentionSeconds": 600 });
+        broker.configure(queue, options).await;
+        fail(&broker, queue, "p", "secret").await;
+        assert_eq!(stored(&broker, "secret").await, 1);
+        broker.db.age_queue(queue, 700).await;
+        eventually(3 * PATIENCE, async || stored(&broker, "secret").await == 0).await;
+    }
+    // The retention of an older broker leaves these behind.
+    broker.db.execute("UPDATE queen.log_consumers SET last_error = queen.pack_error(0, false, 'secret')").await;
+    broker.db.execute("UPDATE queen.deliveries SET last_error = queen.pack_error(0, false, 'secret')").await;
+    for (queue, _) in KINDS {
+        delete(&broker, &format!("{queue}/partitions/p/messages/m")).await;
+    }
+    assert_eq!(stored(&broker, "secret").await, 0);
+}

@@ -130,9 +130,12 @@ impl Store {
         sqlx::query_scalar(RECEIVERS).bind(partition.0).bind(offsets).fetch_all(&self.pool).timed(DURING).await
     }
 
-    /// Deletes the traces and the history of a message.
+    /// Deletes the traces and the history of a message. If it has expired, its offset is unknown, so the last errors of
+    /// all expired messages of the partition go too.
     pub async fn delete_records_of(&self, removal: Uuid, partition: PartitionId, id: &str) -> StoreResult<()> {
-        let query = sqlx::query("SELECT queen.erase_records($1, $2, $3, $4, $5)").bind(removal).bind(partition.0);
+        let query = sqlx::query("SELECT queen.erase_records($1, $2, $3, $4, $5), queen.drop_orphaned_errors($2, 0)")
+            .bind(removal)
+            .bind(partition.0);
         let query =
             query.bind(self.ids().partition(partition)).bind(id).bind(TransactionHash::of(id).to_bytes().to_vec());
         query.execute(&self.pool).timed(DURING).await.map(drop)

@@ -17,9 +17,10 @@ members AS MATERIALIZED (
   SELECT array_agg(m.id ORDER BY t.before + m.nth) AS ids FROM taken t, unnest(t.partition_ids) WITH ORDINALITY AS m (id, nth)),
 -- One row per visit. The offsets from `low` to before `high` have expired. `segments` and `messages` have one count per rule.
 -- A visit reads the position of every group, even if it deletes nothing, so the visits also end after `seconds_max`.
-visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, segments, messages, first_at, next_at, written_at, unread) AS (
+visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, segments, messages, first_at, next_at, written_at, unread,
+  has_errors) AS (
   SELECT 0, $4::bigint, $5::bigint, NULL::bigint, NULL::int, NULL::uuid, NULL::float8, NULL::bigint, NULL::bigint,
-    NULL::bigint[], NULL::bigint[], NULL::timestamptz, NULL::timestamptz, NULL::timestamptz, NULL::bigint
+    NULL::bigint[], NULL::bigint[], NULL::timestamptz, NULL::timestamptz, NULL::timestamptz, NULL::bigint, false
   UNION ALL
   SELECT v.nth + 1, v.rows_left - expired.rows, v.bytes_left - expired.bytes, p.id, p.queue_id, p.tenant, p.seconds,
     p.low, expired.high, expired.segments, expired.messages, expired.first_at,
@@ -38,7 +39,14 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
         SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = p.id AND group_id = c.group_id
           AND log_offset >= greatest(c.committed + 1, p.low) AND log_offset < expired.high)) FILTER (WHERE c.group_id IS DISTINCT FROM (
         SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1)), expired.high - p.low)
-      FROM {positions} c) END
+      FROM {positions} c) END,
+    -- Whether an expired message has a last error, which can quote its payload.
+    CASE WHEN {kind} = 0 AND expired.segments[2] + expired.segments[3] > 0 THEN (
+      SELECT true FROM queen.consumer_groups g, LATERAL (SELECT group_id, handed_out, last_error FROM queen.log_consumers
+        WHERE partition_id = p.id AND group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) c
+      WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL AND (queen.error_offset(c.last_error) < expired.high
+        OR c.handed_out >= p.low AND (SELECT true FROM queen.deliveries d WHERE d.partition_id = p.id AND d.group_id = c.group_id
+          AND d.log_offset >= p.low AND d.log_offset < expired.high AND d.last_error IS NOT NULL LIMIT 1)) LIMIT 1) END
   FROM (
     SELECT nth, rows_left, bytes_left, CASE WHEN array_position(ids, ids[nth + 1]) > nth THEN ids[nth + 1] END AS id
     FROM visits, members WHERE nth < cardinality(ids) AND rows_left > 0 AND bytes_left > 0
@@ -110,6 +118,8 @@ unread AS (
   SELECT o.queue_id, sum(o.unread), (SELECT least(aged, waited)
     FROM (SELECT {periods} FROM queen.queues q WHERE q.id = o.queue_id) AS q (completed, aged, waited))
   FROM outcomes o WHERE {kind} = 0 AND NOT o.is_skipped AND o.unread > 0 GROUP BY o.queue_id),
+-- The result counts these rows so that they are computed.
+cleared AS MATERIALIZED (SELECT queen.drop_orphaned_errors(id, low) FROM outcomes WHERE has_errors AND NOT is_skipped),
 history AS (
   INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages)
   SELECT tenant, queue_id, CASE WHEN partitions = 1 THEN id END, partitions, ($7::text[])[rule], messages FROM deleted WHERE {kind} = 0)
@@ -117,5 +127,5 @@ SELECT ARRAY (SELECT (SELECT coalesce(sum(segments), 0)::bigint FROM deleted WHE
   ARRAY (SELECT (SELECT coalesce(sum(messages), 0)::bigint FROM deleted WHERE rule = n) FROM generate_series(1, 3) n) AS messages,
   ARRAY (SELECT DISTINCT queue_id FROM deleted) AS queues,
   ARRAY (SELECT id FROM taken WHERE before + size > (TABLE reached)) AS unfinished,
-  (TABLE reached) - count(*) FILTER (WHERE is_skipped) AS checked, count(oldest_at) AS relisted
+  (TABLE reached) - count(*) FILTER (WHERE is_skipped) AS checked, count(oldest_at) AS relisted, (SELECT count(*) FROM cleared) AS cleared
 FROM outcomes
