@@ -1,5 +1,7 @@
 //! Sets up logging. Logs go to standard error, so that standard output carries only results.
 
+mod escaping;
+
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 
@@ -9,6 +11,7 @@ use tracing_subscriber::filter::LevelFilter;
 use crate::config::LogConfig;
 use crate::input::suggest;
 use crate::output;
+use escaping::{EscapedFields, EscapedJson};
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -24,9 +27,9 @@ pub fn init(config: &LogConfig) -> Result<(), TelemetryError> {
     let (filter, complaint) = filter(&config.level);
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(output::stderr);
     let installed = if config.json {
-        builder.json().flatten_event(true).with_current_span(false).try_init()
+        builder.json().flatten_event(true).with_current_span(false).map_event_format(EscapedJson).try_init()
     } else {
-        builder.with_ansi(std::io::stderr().is_terminal()).try_init()
+        builder.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields).try_init()
     };
     installed.map_err(|error| TelemetryError::AlreadySet(error.to_string()))?;
     std::panic::set_hook(Box::new(|panic| {

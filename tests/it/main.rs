@@ -24,6 +24,7 @@ mod http;
 mod inspect;
 mod jobs;
 mod kv;
+mod logging;
 mod memory;
 mod messages;
 mod moves;

@@ -4,7 +4,7 @@ use sqlx::{FromRow, Row};
 
 use crate::ids::QueueId;
 use crate::store::Store;
-use crate::store::catalog::groups::{GroupRow, Registration};
+use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
 use crate::store::error::{During, StoreResult, Timed};
 
 // `find_groups` compares (queue, name) as one row value, to force the use of the index on both columns. With the index
@@ -66,7 +66,9 @@ impl Store {
                registered_at = CASE WHEN g.mode IS NULL THEN excluded.registered_at ELSE g.registered_at END, \
                conflation = CASE WHEN g.mode IS NULL OR g.conflation_open THEN excluded.conflation ELSE g.conflation END, \
                conflation_open = (g.mode IS NULL OR g.conflation_open) AND excluded.conflation_open \
-             RETURNING queue_id, id, true AS registered, conflation, conflation_open",
+             RETURNING queue_id, id, true AS registered, conflation, conflation_open, \
+               (SELECT ARRAY[q.tenant::text, q.name] FROM queen.queues q \
+                WHERE q.id = g.queue_id AND g.registered_at >= statement_timestamp()) AS created_on",
         )
         .bind(ids(queues))
         .bind(name)
@@ -76,7 +78,27 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("registering groups")
         .await?;
+        let created = rows.iter().filter_map(|row| row.try_get::<Option<[String; 2]>, _>("created_on").ok()?);
+        log_new_groups(created.map(|[tenant, queue]| (tenant, queue, name, wanted.start)));
         rows.iter().map(decode_group).collect::<Result<_, _>>().during("registering groups")
+    }
+}
+
+/// Logs the tenant, queue, name and start of new groups, because a mistyped name silently repeats or skips work.
+pub(super) fn log_new_groups<'a>(mut groups: impl Iterator<Item = (String, String, &'a str, StartAt)>) {
+    /// One pop by namespace can create its group on thousands of queues.
+    const LINES_MAX: usize = 20;
+    for (tenant, queue, group, start) in groups.by_ref().take(LINES_MAX) {
+        let start = match start {
+            StartAt::Beginning => "the oldest stored message".to_owned(),
+            StartAt::End => "the next new message".to_owned(),
+            StartAt::Timestamp(at) => format!("the first message since {at:?}"),
+        };
+        tracing::info!(target: "regent::groups", %tenant, queue, group, "created a consumer group, which starts at {start}");
+    }
+    let omitted = groups.count();
+    if omitted > 0 {
+        tracing::info!(target: "regent::groups", omitted, "created consumer groups on further queues");
     }
 }
 

@@ -14,6 +14,7 @@ use chrono::{DateTime, Utc};
 use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
+use crate::store::catalog::registrations::log_new_groups;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::tenant_works;
 use crate::store::{Store, Transaction, optional_name};
@@ -47,7 +48,8 @@ const SUBSCRIBE_TO_QUEUES: &str = "INSERT INTO queen.queue_subscriptions AS s \
      WHERE (SELECT 1 FROM queen.queues q WHERE q.tenant = u.tenant AND q.name = u.queue_name) IS NULL \
      ORDER BY tenant, queue_name, group_name, conflation NULLS LAST \
      ON CONFLICT (tenant, queue_name, group_name) DO UPDATE \
-     SET conflation = coalesce(s.conflation, excluded.conflation), seen_at = excluded.seen_at";
+     SET conflation = coalesce(s.conflation, excluded.conflation), seen_at = excluded.seen_at \
+     RETURNING tenant::text, queue_name, group_name, xmax = '0'";
 
 const EXPIRE_QUEUE_SUBSCRIPTIONS: &str = concat!(
     "DELETE FROM queen.queue_subscriptions WHERE ctid = ANY (ARRAY( \
@@ -108,10 +110,16 @@ impl Store {
         }
         let (modes, instants): (Vec<_>, Vec<_>) = subscriptions.iter().map(|s| s.wanted.start.columns()).unzip();
         let mut tx = self.begin_without_new_queues("creating groups").await?;
-        let insert = sqlx::query(SUBSCRIBE_TO_QUEUES).bind(&tenants).bind(&queues).bind(&groups).bind(&conflations);
-        insert.bind(modes).bind(instants).execute(&mut *tx).timed("creating groups").await?;
+        let insert = sqlx::query_as(SUBSCRIBE_TO_QUEUES).bind(&tenants).bind(&queues).bind(&groups).bind(&conflations);
+        let written: Vec<(String, String, String, bool)> =
+            insert.bind(modes).bind(instants).fetch_all(&mut *tx).timed("creating groups").await?;
         sqlx::query(EXPIRE_QUEUE_SUBSCRIPTIONS).execute(&mut *tx).timed("creating groups").await?;
         tx.commit().timed("creating groups").await?;
+        let created = written.into_iter().filter(|(.., is_new)| *is_new);
+        log_new_groups(created.filter_map(|(tenant, queue, group, _)| {
+            let asked = subscriptions.iter().find(|s| s.queue.name == queue && s.group == group)?;
+            Some((tenant, queue, asked.group.as_str(), asked.wanted.start))
+        }));
         Ok(true)
     }
 
