@@ -34,6 +34,8 @@ pub struct DatabaseCheck {
     pub has_schema: bool,
     pub may_create_schema: bool,
     pub role: String,
+    /// The database's name, quoted for SQL.
+    pub database: String,
     /// The server settings that should be on, but are off.
     pub disabled_settings: Vec<String>,
     /// The lowest of the connection limits of the server, the database and the role.

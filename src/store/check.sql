@@ -24,6 +24,7 @@ SELECT current_setting('server_version_num')::int AS version, current_setting('s
     s.setting::bool AND s.source NOT IN ('global', 'database', 'user', 'database user')) END AS is_new_session_read_only,
   to_regnamespace('queen') IS NOT NULL AS has_schema,
   has_database_privilege(current_database(), 'CREATE') AS may_create_schema, quote_ident(current_user) AS role,
+  quote_ident(current_database()) AS database,
   ARRAY(SELECT name FROM unnest('{fsync,full_page_writes,autovacuum,track_counts,track_activities}'::text[]) AS name
         WHERE current_setting(name) = 'off') AS disabled_settings,
   lowest.allowed::bigint AS connection_limit, lowest.name AS connection_limit_name,

@@ -72,10 +72,10 @@ pub enum SchemaError {
     )]
     Encoding(String),
     #[error(
-        "the role {0} may not create the schema queen; grant it CREATE on the database, or have the database's owner run \
-         CREATE SCHEMA queen AUTHORIZATION {0}"
+        "the role {role} may not create the schema queen; have the database's owner run \
+         GRANT CREATE ON DATABASE {database} TO {role}"
     )]
-    NoSchema(String),
+    NoSchema { role: String, database: String },
     #[error(
         "session_replication_role is replica, which disables Regent's triggers; have a superuser run \
          ALTER ROLE name SET session_replication_role = origin for the broker's role"

@@ -20,7 +20,7 @@ impl DatabaseCheck {
         } else if !self.is_utf8() {
             Err(SchemaError::Encoding(self.encoding.clone()))
         } else if !self.has_schema && !self.may_create_schema {
-            Err(SchemaError::NoSchema(self.role.clone()))
+            Err(SchemaError::NoSchema { role: self.role.clone(), database: self.database.clone() })
         } else {
             Ok(())
         }

@@ -26,8 +26,6 @@ CREATE EVENT TRIGGER on_ddl ON ddl_command_end WHEN TAG IN ('CREATE DOMAIN') EXE
 async fn a_broker_inherits_no_default_and_needs_only_its_schema() {
     let db = empty_database().await;
     let (role, url) = new_role(&db).await;
-    let refusal = Broker::from_environment([("DATABASE_URL", url.as_str())]).await.map(drop).unwrap_err();
-    assert!(refusal.contains(&format!("CREATE SCHEMA queen AUTHORIZATION {role}")), "{refusal}");
     run(&db, &format!("CREATE SCHEMA queen AUTHORIZATION {role}; CREATE PUBLICATION every_table FOR ALL TABLES")).await;
     run(&db, RECORD).await;
     let (first, second) = (Broker::start(&url, Road::Fused).await, Broker::start(&url, Road::Fused).await);
@@ -113,4 +111,16 @@ async fn every_table_can_be_published_and_every_function_fixes_its_settings() {
                OR config LIKE '%enable_seqscan=off%' AND config NOT LIKE '%enable_indexscan=on%'
                OR prosecdef AND config NOT LIKE '%search_path=%')";
     assert_eq!(texts(&db, dependent).await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_who_is_no_superuser_can_run_the_advised_statement() {
+    let db = empty_database().await;
+    let ((owner, _), (_, url)) = (new_role(&db).await, new_role(&db).await);
+    let name = super::texts(&db, "SELECT quote_ident(current_database())").await.remove(0);
+    run(&db, &format!("ALTER DATABASE {name} OWNER TO {owner}")).await;
+    let refusal = Broker::from_environment([("DATABASE_URL", url.as_str())]).await.map(drop).unwrap_err();
+    let (_, statement) = refusal.rsplit_once("owner run ").unwrap();
+    run(&db, &format!("SET LOCAL ROLE {owner}; {statement}")).await;
+    assert!(Broker::start(&url, Road::Fused).await.is_healthy().await);
 }
