@@ -13,6 +13,7 @@ use super::output::{CliResult, Failure, Out, Table, bar, count, note};
 use super::validate;
 use super::values::{instant, timestamp};
 use crate::broker::admin::dead_letters::causes::SAMPLE;
+use crate::broker::problems::group_argument;
 use crate::ids::QUEUE_MODE_GROUP;
 
 /// How often the command polls the progress of a background replay or deletion of dead letters.
@@ -76,7 +77,7 @@ struct Filter {
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
     /// Only dead letters of this consumer group
-    #[arg(long, short, value_name = "NAME")]
+    #[arg(long, short, value_name = "NAME", value_parser = super::values::group())]
     group: Option<String>,
     /// Only dead letters whose error message contains this text, ignoring case
     #[arg(long, short, value_name = "TEXT")]
@@ -353,7 +354,10 @@ async fn list_letters(which: &Filter, limit: u16, broker: &Broker, out: &mut Out
         let mut table = Table::new(&["failed", "queue", "partition", "group", "transaction id", "error"]);
         for letter in letters {
             let keys = ["failedAt", "queue", "partition", "consumerGroup", "transactionId", "errorMessage"];
-            table.row(keys.map(|key| letter[key].as_str().unwrap_or_default().to_owned()));
+            table.row(keys.map(|key| {
+                let text = letter[key].as_str().unwrap_or_default();
+                if key == "consumerGroup" { group_argument(text) } else { text }.to_owned()
+            }));
         }
         table.print(out, "No dead letters.")
     })

@@ -10,6 +10,7 @@ use super::client::{Broker, escaped};
 use super::confirm::{Confirm, DryRun};
 use super::names::{self, queue_path};
 use super::output::{CliResult, Failure, Out, count, shell_word};
+use crate::broker::problems::group_argument;
 use crate::ids::DEFAULT_PARTITION;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -76,8 +77,13 @@ impl Erase {
             [("messages", "message"), ("deadLetters", "dead letter"), ("timers", "timer")].map(|(field, noun)| {
                 format!("{} {noun}{}", count(&result[field]), if result[field] == 1 { "" } else { "s" })
             });
-        let groups: Vec<&str> =
-            result["receivedBy"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let groups: Vec<&str> = result["receivedBy"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(group_argument)
+            .collect();
         let bound = if result["truncated"] == true { "at least " } else { "" };
         let note = match &self.id {
             Some(_) if groups.is_empty() && !bound.is_empty() => String::new(),

@@ -11,13 +11,15 @@ use super::listings::show_groups;
 use super::names::{self, items};
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
 use super::queue::reject_verb;
+use crate::broker::problems::group_argument;
 
 /// The maximum number of partitions shown in the table. `--json` output is not cut to this limit.
 const PARTITIONS_SHOWN: usize = 20;
 
 #[derive(Debug, Args)]
 pub struct Group {
-    /// Name of the consumer group. Without options, the command shows the group's lag, consumers, slowest partitions and jobs
+    /// Name of the consumer group, or "(default group)". Without options, the command shows the group's lag, consumers, slowest partitions and jobs
+    #[arg(value_parser = super::values::group())]
     name: String,
     /// A second word, as in `regent group delete NAME`
     #[arg(hide = true)]
@@ -54,7 +56,7 @@ impl Group {
             if let Some(queue) = &self.queue {
                 names::existing_queue(broker, queue).await?;
             }
-            let (name, near) = (shell_word(&self.name), names::group_suggestion(&self.name, &all));
+            let (name, near) = (shell_word(group_argument(&self.name)), names::group_suggestion(&self.name, &all));
             // `--delete` may proceed for an unlisted group: the list omits groups whose queues have no
             // partitions.
             if !self.delete || self.name.is_empty() || !near.is_empty() {
@@ -96,11 +98,14 @@ impl Group {
         if let Some(queue) = self.queue.as_ref().filter(|_| self.dry_run.is_set && entries.is_empty()) {
             names::existing_queue(broker, queue).await?;
             if names::new_group(broker, &self.name, queue).await.is_some() {
-                return Err(Failure::Failed(format!("Consumer group not found: {}.", shell_word(&self.name))));
+                return Err(Failure::Failed(format!(
+                    "Consumer group not found: {}.",
+                    shell_word(group_argument(&self.name))
+                )));
             }
         }
         let (verb, done) = if self.pause { ("pause", "Paused") } else { ("resume", "Resumed") };
-        let subject = format!("consumer group {} on {}", self.name, queues.join(", "));
+        let subject = format!("consumer group {} on {}", group_argument(&self.name), queues.join(", "));
         let facts = json!({"consumerGroup": self.name, "queues": queues, "paused": self.pause});
         if !self.dry_run.allows(out, Confirm::Never, &format!("{verb} {subject}"), facts.clone())? {
             return Ok(());
@@ -120,7 +125,8 @@ impl Group {
             _ => counted(queues.len() as u64, "queue"),
         };
         let backlog = counted(unfinished, "pending message");
-        let action = format!("permanently delete consumer group {} from {scope}, with {backlog}", self.name);
+        let action =
+            format!("permanently delete consumer group {} from {scope}, with {backlog}", group_argument(&self.name));
         let facts = json!({"consumerGroup": self.name, "queues": queues, "totalLag": unfinished});
         if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
             return Ok(());

@@ -10,6 +10,7 @@ use super::confirm::{Confirm, DryRun};
 use super::keys::text_of;
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
+use crate::broker::problems::group_argument;
 use crate::ids::DEFAULT_PARTITION;
 
 /// The rows of one table. `--json` prints a whole page of the API.
@@ -86,6 +87,7 @@ impl GroupJobs {
         let preview =
             broker.post(&path, &body).await.map_err(|failure| with_hint(failure, self.partition.as_deref()))?;
         let (group, queue) = (text_of(&entry["name"]), text_of(&entry["queueName"]));
+        let group = group_argument(&group);
         let action = format!("{verb} {} of consumer group {group} on queue {queue}", jobs(&preview["jobs"]));
         let confirm = if self.all && (self.dead_letter || self.running) { Confirm::Always } else { Confirm::Never };
         if !dry_run.allows(out, confirm, &action, preview)? {
@@ -182,7 +184,7 @@ impl Message {
             let mut table = Table::new(&["group", "state", "attempts>", "next attempt", "last error"]);
             for group in items(&found["groups"]) {
                 table.row([
-                    text_of(&group["consumerGroup"]),
+                    group_argument(&text_of(&group["consumerGroup"])).to_owned(),
                     text_of(&group["state"]).replace('_', " "),
                     count(&group["attempts"]),
                     time_until(&group["nextAttemptAt"]),

@@ -10,6 +10,7 @@ use super::keys::text_of;
 use super::names;
 use super::output::{CliResult, Failure, Out, Table, count, duration, note};
 use super::values::seconds;
+use crate::broker::problems::group_argument;
 use crate::input::duration::DurationError;
 
 #[derive(Debug, Args)]
@@ -84,7 +85,7 @@ pub fn show_groups(groups: &[Value], out: &mut Out) -> CliResult {
     for group in groups {
         let mark = restriction(group).map(|word| format!(" ({word})")).unwrap_or_default();
         table.row([
-            text_of(&group["name"]) + &mark,
+            group_argument(&text_of(&group["name"])).to_owned() + &mark,
             text_of(&group["queueName"]),
             count(&group["totalLag"]),
             duration(&group["maxTimeLag"]),

@@ -126,6 +126,9 @@ struct ClientOptions {
     /// Bearer token to send to the broker
     #[arg(long, global = true, env = "REGENT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     token: Option<String>,
+    /// UUID of the tenant to act on [default: the token's tenant, or "default"]
+    #[arg(long, global = true, value_name = "TENANT", value_parser = values::tenant)]
+    tenant: Option<uuid::Uuid>,
     /// Also trust the authorities in this PEM file
     #[arg(long, global = true, env = "REGENT_CA_FILE", hide_env_values = true, value_name = "FILE")]
     ca_file: Option<std::path::PathBuf>,
@@ -282,7 +285,16 @@ pub fn run() -> Outcome {
             return Outcome::Exit(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
     };
-    complete(execute(line))
+    let tenant = line.options.tenant;
+    complete(async { execute(line).await.map_err(|failure| with_tenant_hint(failure, tenant)) })
+}
+
+/// A command that an error suggests would otherwise act on another tenant.
+fn with_tenant_hint(failure: Failure, tenant: Option<uuid::Uuid>) -> Failure {
+    match tenant.filter(|_| failure.to_string().contains(": regent ")) {
+        Some(tenant) => failure.and(&format!("Add --tenant {tenant} to that command.")),
+        None => failure,
+    }
 }
 
 /// Runs a command on one thread, and reports its failure.
@@ -329,34 +341,37 @@ fn serve_settings(args: &[OsString]) -> Option<Vec<OsString>> {
 async fn execute(line: CommandLine) -> Result<(), Failure> {
     let mut out = Out::new(line.options.json, line.options.yes);
     // Create the client lazily, so that commands that need no broker work even if saved connections are unreadable.
-    let broker = || contexts::broker(&line.options);
+    let broker = async || contexts::broker(&line.options)?.for_tenant(line.options.tenant).await;
     match line.command {
         Task::Serve => {
             Err(Failure::Usage("serve must be the first argument, and it takes no client options.".to_owned()))
         }
-        Task::Push(push) => push.run(&broker()?, &mut out).await,
-        Task::Pop(pop) => pop.run(&broker()?, &mut out).await,
-        Task::Ack(ack) => ack.run(&broker()?, &mut out).await,
-        Task::Consume(consume) => consume.run(&broker()?, &mut out).await,
-        Task::Tail(tail) => tail.run(&broker()?, &mut out).await,
-        Task::Queues(queues) => queues.run(&broker()?, &mut out).await,
-        Task::Queue(queue) => queue.run(&broker()?, &mut out).await,
-        Task::Erase(erase) => erase.run(&broker()?, &mut out).await,
-        Task::Groups(groups) => groups.run(&broker()?, &mut out).await,
-        Task::Message(message) => message.run(&broker()?, &mut out).await,
-        Task::Group(group) => group.run(&broker()?, &mut out).await,
-        Task::Lag(lag) => lag.run(&broker()?, &mut out).await,
-        Task::Seek(seek) => seek.run(&broker()?, &mut out).await,
-        Task::Dlq(letters) => letters.run(&broker()?, &mut out).await,
-        Task::Export(export) => export.run(broker()?, &mut out).await,
-        Task::Import(import) => import.run(broker()?, &mut out).await,
-        Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
-        Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
-        Task::Sqs(sqs) => sqs.run(&broker()?, &mut out).await,
+        Task::Migrate(_) | Task::Psql(_) | Task::Context(_) if line.options.tenant.is_some() => {
+            Err(Failure::Usage("This command is not limited to a tenant, so it does not take --tenant.".to_owned()))
+        }
+        Task::Push(push) => push.run(&broker().await?, &mut out).await,
+        Task::Pop(pop) => pop.run(&broker().await?, &mut out).await,
+        Task::Ack(ack) => ack.run(&broker().await?, &mut out).await,
+        Task::Consume(consume) => consume.run(&broker().await?, &mut out).await,
+        Task::Tail(tail) => tail.run(&broker().await?, &mut out).await,
+        Task::Queues(queues) => queues.run(&broker().await?, &mut out).await,
+        Task::Queue(queue) => queue.run(&broker().await?, &mut out).await,
+        Task::Erase(erase) => erase.run(&broker().await?, &mut out).await,
+        Task::Groups(groups) => groups.run(&broker().await?, &mut out).await,
+        Task::Message(message) => message.run(&broker().await?, &mut out).await,
+        Task::Group(group) => group.run(&broker().await?, &mut out).await,
+        Task::Lag(lag) => lag.run(&broker().await?, &mut out).await,
+        Task::Seek(seek) => seek.run(&broker().await?, &mut out).await,
+        Task::Dlq(letters) => letters.run(&broker().await?, &mut out).await,
+        Task::Export(export) => export.run(broker().await?, &mut out).await,
+        Task::Import(import) => import.run(broker().await?, &mut out).await,
+        Task::Kv(keys) => keys.run(&broker().await?, &mut out).await,
+        Task::Timers(timers) => timers.run(&broker().await?, &mut out).await,
+        Task::Sqs(sqs) => sqs.run(&broker().await?, &mut out).await,
         Task::Move(task) => task.run(&line.options, &mut out).await,
-        Task::Queries(queries) => queries.run(&broker()?, &mut out).await,
-        Task::Compact => compact::run(broker()?, &mut out).await,
-        Task::Doctor => doctor::run(&broker()?, &mut out).await,
+        Task::Queries(queries) => queries.run(&broker().await?, &mut out).await,
+        Task::Compact => compact::run(broker().await?, &mut out).await,
+        Task::Doctor => doctor::run(&broker().await?, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
         Task::Psql(psql) => psql.run(),
         Task::Context(act) => act.run(&line.options, &mut out),

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::client::{Broker, escaped, query};
 use super::output::{CliResult, Failure, shell_word};
+use crate::broker::problems::group_argument;
 use crate::input::suggest;
 
 /// The number of queues to list per request.
@@ -108,7 +109,7 @@ pub async fn groups(broker: &Broker, queue: Option<&str>) -> CliResult<Vec<Value
 
 /// Returns a "Did you mean" hint if `name` is close to the name of one of `groups`, or else an empty string.
 pub fn group_suggestion(name: &str, groups: &[Value]) -> String {
-    suggestion(name, groups.iter().filter_map(|group| group["name"].as_str()))
+    suggestion(name, groups.iter().filter_map(|group| group["name"].as_str()).map(group_argument))
 }
 
 /// Returns a notice that the consumer group will be created. Returns `None` if the group already exists in the queue,
@@ -122,5 +123,6 @@ pub async fn new_group(broker: &Broker, name: &str, queue: &str) -> Option<Strin
     // A queue without partitions has no cursors, so there is no way to tell whether the group exists.
     find_queue(broker, queue).await.ok()??["partitions"].get(0)?;
     let near = group_suggestion(name, &groups(broker, Some(queue)).await.unwrap_or_default());
+    let name = group_argument(name);
     Some(format!("Queue {queue} has no consumer group {name}, so this command creates it.{near}"))
 }

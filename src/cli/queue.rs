@@ -16,6 +16,7 @@ use super::sqs::show_profile;
 use super::validate;
 use super::values::assignment;
 use crate::broker::inspect::history;
+use crate::broker::problems::group_argument;
 use crate::http::json::explain;
 use crate::input::duration::{self, Unit};
 use crate::input::{size, text};
@@ -263,7 +264,7 @@ impl Queue {
             show_groups(&groups, out)?;
             for group in &groups {
                 for advice in items(&group["consumers"]["advice"]) {
-                    out.line(format!("{}: {}", plain(&group["name"]), plain(&advice)))?;
+                    out.line(format!("{}: {}", group_argument(&plain(&group["name"])), plain(&advice)))?;
                 }
             }
             out.line("")?;

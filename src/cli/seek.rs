@@ -9,6 +9,7 @@ use super::confirm::{Confirm, DryRun, ask};
 use super::names;
 use super::output::{CliResult, Failure, Out, count, note};
 use super::values::{Position, instant, timestamp};
+use crate::broker::problems::group_argument;
 use crate::input::unquoted;
 
 /// A number in `--to` can be an offset or a Unix time. It counts as a time only from this year on, because users type
@@ -18,6 +19,7 @@ const UNIX_YEAR_MIN: i32 = 2002;
 #[derive(Debug, Args)]
 pub struct Seek {
     /// Consumer group to move
+    #[arg(value_parser = super::values::group())]
     group: String,
     /// Queue in which to move the consumer group
     queue: String,
@@ -69,7 +71,11 @@ impl Seek {
             return out.print_result(&plan, |out| out.line(text));
         }
         let verb = if new_group.is_some() { "Create" } else { "Move" };
-        ask(out, Confirm::Always, &format!("{text} {verb} consumer group {} in queue {}?", self.group, self.queue))?;
+        ask(
+            out,
+            Confirm::Always,
+            &format!("{text} {verb} consumer group {} in queue {}?", group_argument(&self.group), self.queue),
+        )?;
         body["dryRun"] = Value::Null;
         let mut response = broker.post(&path, &body).await?;
         response["createsGroup"] = new_group.is_some().into();

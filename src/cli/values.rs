@@ -3,11 +3,27 @@
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, SubsecRound, Utc};
+use clap::builder::{StringValueParser, TypedValueParser};
+use uuid::Uuid;
 
 use super::output::{CliResult, Failure};
+use crate::broker::problems::DEFAULT_GROUP_LABEL;
+use crate::ids::{QUEUE_MODE_GROUP, TenantId};
 use crate::input::duration::{self, DurationError, Unit};
 pub use crate::input::position::Position;
-use crate::input::time;
+use crate::input::{time, unquoted};
+
+pub fn tenant(text: &str) -> Result<Uuid, &'static str> {
+    match unquoted(text) {
+        word if word.eq_ignore_ascii_case("default") => Ok(TenantId::DEFAULT.0),
+        id => id.parse().map_err(|_| "expected a UUID, or the word default"),
+    }
+}
+
+/// Parses the name of a consumer group, which may be the label that the commands print for the default group.
+pub fn group() -> impl TypedValueParser<Value = String> {
+    StringValueParser::new().map(|name| if name == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP.to_owned() } else { name })
+}
 
 /// Parses a timestamp, a date or an age. A time without a zone is in UTC, like all times that the commands print.
 pub fn instant(text: &str) -> CliResult<DateTime<Utc>> {

@@ -21,7 +21,7 @@ async fn a_name_cannot_begin_a_line_or_control_a_terminal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_group_is_logged_once_with_its_start() {
     let db = Database::migrated().await;
-    let broker = BrokerProcess::on_with(&db.url, &[("LOG_LEVEL", "info")]).await;
+    let broker = BrokerProcess::on_with(&db.url, &[("RUST_LOG", "info")]).await;
     broker.client().push_ids("orders", "p", ["a"]).await;
     for (queue, group) in [("orders", "biling"), ("orders", "biling"), ("not-yet", "early")] {
         broker.client().pop(&Pop::queue(queue).group(group).all().wait_ms(50)).await;

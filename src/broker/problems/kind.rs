@@ -8,6 +8,8 @@ use crate::input::shell_word;
 use crate::store::inspect::groups::TEST_GROUP;
 use crate::store::problems::Problem;
 
+pub const DEFAULT_GROUP_LABEL: &str = "(default group)";
+
 /// A new kind also needs an entry in `metrics::PROBLEM_KINDS`, in `docs/monitoring.md` and in `tests/problems/cases.py`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "snake_case", const_into_str)]
@@ -79,12 +81,32 @@ impl Problem {
 
     /// Ends the remedy with a `regent queue` command for the problem's queue.
     pub fn with_queue_command(self, options: &str) -> Problem {
-        Problem { command: command("queue", self.queue.as_deref().unwrap_or_default(), options), ..self }
+        Problem { command: self.command_line("queue", self.queue.as_deref().unwrap_or_default(), options), ..self }
     }
 
     pub(super) fn with_group_command(self, option: &str) -> Problem {
         let options = format!("--queue={} {option}", shell_word(self.queue.as_deref().unwrap_or_default()));
-        Problem { command: command("group", self.group.as_deref().unwrap_or_default(), &options), ..self }
+        let command = match self.group.as_deref().unwrap_or_default() {
+            // The command would take this name for the default group.
+            DEFAULT_GROUP_LABEL => String::new(),
+            group => self.command_line("group", group_argument(group), &options),
+        };
+        Problem { command, ..self }
+    }
+
+    /// What a command needs in order to act on the problem's tenant.
+    pub(super) fn tenant_option(&self) -> String {
+        let tenant = self.tenant.filter(|tenant| *tenant != TenantId::DEFAULT.0);
+        tenant.map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default()
+    }
+
+    fn command_line(&self, noun: &str, name: &str, options: &str) -> String {
+        let (word, tenant) = (shell_word(name), self.tenant_option());
+        if name.starts_with('-') {
+            format!("regent {noun}{tenant} {options} -- {word}")
+        } else {
+            format!("regent {noun} {word}{tenant} {options}")
+        }
     }
 
     /// `None` for a kind that only a newer broker knows.
@@ -102,19 +124,15 @@ impl Problem {
     }
 }
 
-fn command(noun: &str, name: &str, options: &str) -> String {
-    let word = shell_word(name);
-    if name.starts_with('-') {
-        format!("regent {noun} {options} -- {word}")
-    } else {
-        format!("regent {noun} {word} {options}")
-    }
+/// The name of a consumer group as the commands print and accept it.
+pub fn group_argument(group: &str) -> &str {
+    if group == QUEUE_MODE_GROUP { DEFAULT_GROUP_LABEL } else { group }
 }
 
 /// The display name of a consumer group.
 pub fn group_name(group: &str) -> &str {
     match group {
-        QUEUE_MODE_GROUP => "(default group)",
+        QUEUE_MODE_GROUP => DEFAULT_GROUP_LABEL,
         TEST_GROUP => "(test consumer)",
         other => other,
     }

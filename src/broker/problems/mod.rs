@@ -33,7 +33,7 @@ use crate::store::problems::checks::Backlog;
 pub use crate::store::problems::{Problem, ProblemFilter};
 use crate::supervisor::Supervisor;
 pub use cell::database_unavailable;
-pub use kind::{Kind, group_name};
+pub use kind::{DEFAULT_GROUP_LABEL, Kind, group_argument, group_name};
 use report::Report;
 use unknown_statuses::UnknownStatuses;
 use vacuum::VacuumWatch;

@@ -63,8 +63,11 @@ fn diagnose(symptom: &Symptom) -> Option<Problem> {
             let (bound, unit) =
                 if is_critical { ("at least ", "or more in the last hour") } else { ("", "in the last hour") };
             let found = format!("The queue got {bound}{} within an hour.", counted(amount, "dead letter"));
-            let remedy = "Fix the cause, and then replay or delete them, in the console or with regent dlq.";
-            Problem { is_critical, ..of_queue("has new dead letters").explained(found, remedy).sized(amount, unit) }
+            let problem = of_queue("has new dead letters");
+            let tenant = problem.tenant_option();
+            let remedy =
+                format!("Fix the cause, and then replay or delete them, in the console or with regent dlq{tenant}.");
+            Problem { is_critical, ..problem.explained(found, remedy).sized(amount, unit) }
         }
         Kind::ExpiredUnread => {
             let (option, seconds) = (&symptom.option, symptom.seconds?);

@@ -171,8 +171,9 @@ impl Session<'_> {
             if is_held && self.polling.get() > 0 {
                 note(&format!(
                     "Workers are idle although messages are pending, because a partition is delivered to one worker at a time. \
-                     Push to more partitions or, if the messages need no order, run: regent queue {} --set ordered=false",
-                    shell_word(queue)
+                     Push to more partitions or, if the messages need no order, run: regent queue {} --set ordered=false{}",
+                    shell_word(queue),
+                    self.broker.tenant_option()
                 ));
                 break;
             }

@@ -58,7 +58,10 @@ impl Pop {
         let is_lost = printed.is_err() || out.is_closed;
         if !self.ack && !is_lost {
             if !out.is_json {
-                note("Acknowledge a message with: regent ack RECEIPT. Otherwise it is delivered again.");
+                let tenant = broker.tenant_option();
+                note(&format!(
+                    "Acknowledge a message with: regent ack RECEIPT{tenant}. Otherwise it is delivered again."
+                ));
             }
             return Ok(());
         }

@@ -7,6 +7,7 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
 use crate::cli::client::escaped;
+use crate::ids::QUEUE_MODE_GROUP;
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
@@ -19,8 +20,9 @@ pub struct Receipt {
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [&self.partition_id, &self.lease_id, &self.consumer_group, &self.transaction_id];
-        f.write_str(&parts.map(|part| escaped(part)).join("/"))
+        let group = if self.consumer_group == QUEUE_MODE_GROUP { "" } else { &self.consumer_group };
+        let parts: [&str; 4] = [&self.partition_id, &self.lease_id, group, &self.transaction_id];
+        f.write_str(&parts.map(escaped).join("/"))
     }
 }
 
@@ -28,7 +30,12 @@ impl FromStr for Receipt {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Receipt, &'static str> {
-        let parts = text.trim().split('/').filter(|part| !part.is_empty());
+        let parts = text
+            .trim()
+            .split('/')
+            .enumerate()
+            .map(|(nth, part)| if nth == 2 && part.is_empty() { QUEUE_MODE_GROUP } else { part });
+        let parts = parts.filter(|part| !part.is_empty());
         let parts: Vec<String> = parts.map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned()).collect();
         let [partition_id, lease_id, consumer_group, transaction_id] =
             parts.try_into().map_err(|_| "expected a receipt, as printed by regent pop")?;

@@ -14,8 +14,6 @@ use uuid::Uuid;
 use super::confirm::{Confirm, ask};
 use super::output::{CliResult, Failure, Out, note};
 use super::{ClientOptions, contexts, values};
-use crate::ids::TenantId;
-use crate::input::unquoted;
 use cell::{Cell, TenantStatus};
 use mover::Mover;
 use route::Routing;
@@ -35,7 +33,7 @@ Examples:
 #[derive(Debug, Args)]
 pub struct Move {
     /// UUID of the tenant, or "default"
-    #[arg(long, value_parser = tenant, value_name = "TENANT")]
+    #[arg(long, value_parser = values::tenant, value_name = "TENANT")]
     tenant: Uuid,
     /// Name of the saved connection (see regent context) to the brokers that the tenant moves to
     #[arg(long, value_name = "CONTEXT", required_unless_present = "status")]
@@ -57,13 +55,6 @@ pub struct Move {
     /// Show how far the tenant's move has progressed in the source and target databases, without changing anything
     #[arg(long)]
     status: bool,
-}
-
-fn tenant(text: &str) -> Result<Uuid, &'static str> {
-    match unquoted(text) {
-        word if word.eq_ignore_ascii_case("default") => Ok(TenantId::DEFAULT.0),
-        id => id.parse().map_err(|_| "expected a UUID, or the word default"),
-    }
 }
 
 fn hold_length(text: &str) -> Result<Duration, String> {

@@ -80,7 +80,10 @@ impl Push {
             validate::push_item(broker, &decoded::<Value>(sample.as_bytes())?).await?;
         }
         if self.queue.is_empty() {
-            note("The queue name is empty. To remove that queue again, run: regent queue '' --delete");
+            let tenant = broker.tenant_option();
+            note(&format!(
+                "The queue name is empty. To remove that queue again, run: regent queue '' --delete{tenant}"
+            ));
         }
         let mut totals = Totals::default();
         let ended = if self.payloads.is_empty() {

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use hyper::{Method, StatusCode};
-use uuid::Uuid;
 
 use super::progress::{Progress, megabytes};
 use super::signals::Signals;
@@ -21,9 +20,6 @@ use crate::cli::output::{CliResult, Failure, Out, counted, json_line, note};
 pub struct Export {
     /// Queue to export [default: the whole tenant]
     queue: Option<String>,
-    /// Tenant to export from [default: the token's tenant, or the default tenant]
-    #[arg(long, value_name = "UUID")]
-    tenant: Option<Uuid>,
     /// Write to this file instead of standard output. The file appears only when the export is complete
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -34,7 +30,6 @@ pub struct Export {
 
 impl Export {
     pub async fn run(self, broker: Broker, out: &mut Out) -> CliResult {
-        let broker = broker.for_tenant(self.tenant);
         let written = match self.output.as_deref().filter(|path| path.as_os_str() != "-") {
             None => self.write(&broker, &mut File::from(io::stdout().as_fd().try_clone_to_owned()?), out).await,
             Some(path) => self.write_file(&broker, path, out).await,
@@ -69,7 +64,7 @@ impl Export {
 
     /// Streams the export into `file`. Returns the number of messages and of bytes written.
     async fn write(&self, broker: &Broker, file: &mut File, out: &Out) -> CliResult<(u64, u64)> {
-        let tenant = self.tenant.map(|tenant| tenant.to_string());
+        let tenant = broker.tenant().map(|tenant| tenant.to_string());
         let parameters = [
             ("queue", self.queue.as_deref()),
             ("tenant", tenant.as_deref()),

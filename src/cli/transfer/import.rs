@@ -28,9 +28,6 @@ pub struct Import {
     /// Import the queue under this name
     #[arg(long = "as", value_name = "QUEUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
-    /// Tenant to import into [default: the token's tenant, or the default tenant]
-    #[arg(long, value_name = "UUID")]
-    tenant: Option<Uuid>,
 }
 
 /// The progress of an import, as the broker reports it.
@@ -47,14 +44,13 @@ struct State {
 
 impl Import {
     pub async fn run(self, broker: Broker, out: &mut Out) -> CliResult {
-        let broker = broker.for_tenant(self.tenant);
         let mut chunks = self.open()?;
         let header = chunks.read(1).map_err(|error| self.unreadable(&error))?;
         let header = header.ok_or_else(|| Failure::Failed(format!("the input is empty. {NOTHING_IMPORTED}")))?;
         let header = String::from_utf8_lossy(&header.text).into_owned();
         let fields: Value = serde_json::from_str(&header).unwrap_or_default();
         let queue = self.name.as_deref().or(fields["queue"].as_str());
-        let tenant = self.tenant.map(|tenant| tenant.to_string());
+        let tenant = broker.tenant().map(|tenant| tenant.to_string());
         let path = format!("/api/v1/imports{}", query(&[("as", self.name.as_deref()), ("tenant", tenant.as_deref())]));
         let begun: State = broker.call(Method::POST, &path, Some(header)).await?;
         if begun.lines > 1 && !begun.complete {

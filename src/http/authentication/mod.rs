@@ -210,6 +210,10 @@ impl Guard {
         (token.validity.1 - self.clock_skew) as i64
     }
 
+    pub fn has_tenants(&self) -> bool {
+        self.tenants != Tenants::One
+    }
+
     /// Whether a claim in the token determines the tenant.
     pub fn binds_tenants(&self) -> bool {
         self.tenants.are_bound()

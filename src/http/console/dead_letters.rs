@@ -179,7 +179,7 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
                 p { "Deleting dead letters cannot be undone. Retention may already have removed the original messages from the queue." }
                 @if selection.letters.is_empty() { p.dim { "This count covers only the newest " (count(SAMPLE)) " dead letters. Older dead letters that match your selection are also deleted." } }
                 (selection.hidden("outcome"))
-                div { (curl("deletion", &visitor.host, "POST", "api/v1/dlq/delete", Some(&selection.body(JobAction::Delete)))) }
+                div { (curl("deletion", &visitor.endpoint, "POST", "api/v1/dlq/delete", Some(&selection.body(JobAction::Delete)))) }
                 div.acts { button.go name="sure" value="1" { "Delete " (counted(total, "dead letter")) } a href="dead-letters" { "Cancel" } }
             }
         };
@@ -347,7 +347,7 @@ fn action_buttons(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -
             @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
             @if visitor.rights.may("delete-letters") { button form="planned" formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
         }
-        (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&selection.body(JobAction::Replay))))
+        (curl("line", &visitor.endpoint, "POST", "api/v1/dlq/replay", Some(&selection.body(JobAction::Replay))))
     }
 }
 

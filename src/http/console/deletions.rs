@@ -46,7 +46,7 @@ impl Deletion<'_> {
             form.outcome.question #outcome method="post" action=(action) {
                 (self.fields())
                 (consequences)
-                div { (curl("deletion", &visitor.host, "DELETE", &path, None)) }
+                div { (curl("deletion", &visitor.endpoint, "DELETE", &path, None)) }
                 div.acts { button.danger name="sure" value="1" { "Delete " (what) } a href=(back) { "Cancel" } }
             }
         };

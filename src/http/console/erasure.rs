@@ -131,7 +131,7 @@ fn question(visitor: &Visitor, queue: &str, extent: Extent<'_>, erased: &Erased)
                 p { "Stream state and deduplication ids are deleted too, and acks of leased messages will be rejected. The queue keeps its options and consumer groups." }
             }
             @if !erased.is_complete { p { "An earlier erasure is still running in the background." } }
-            div { (curl("deletion", &visitor.host, "DELETE", &path, None)) }
+            div { (curl("deletion", &visitor.endpoint, "DELETE", &path, None)) }
             div.acts { button.danger name="sure" value="1" { (label) } a href=(link("queue", &[("name", queue)])) { "Cancel" } }
         }
     }

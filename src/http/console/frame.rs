@@ -10,7 +10,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use super::controls::visible_controls;
 use super::rights::Rights;
-use super::text::{State, mark};
+use super::text::{Endpoint, State, mark};
 use super::{script_address, style_address};
 use crate::broker::error::BrokerError;
 use crate::http::error::ApiError;
@@ -43,8 +43,7 @@ pub enum Tab {
 pub struct Visitor {
     pub caller: Caller,
     pub rights: Rights,
-    /// The request's `Host` header, used in the curl commands that a page shows when JavaScript is off.
-    pub host: String,
+    pub endpoint: Endpoint,
     /// True if `console.js` sent the request to refresh an open page.
     pub is_refresh: bool,
     /// False for a refresh during which none of the navigation's counts is on screen.
@@ -60,7 +59,7 @@ impl FromRequestParts<AppState> for Visitor {
         Ok(Visitor {
             caller,
             rights: Rights::of(parts, state),
-            host: host.to_owned(),
+            endpoint: Endpoint { host: host.to_owned(), tenant: caller.tenant },
             is_refresh: parts.headers.contains_key("x-parts"),
             needs_navigation: parts
                 .headers

@@ -332,7 +332,7 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Pag
                 }
             }
         }
-        div { (curl("line", &visitor.host, "POST", &path, Some(&body.to_string()))) }
+        div { (curl("line", &visitor.endpoint, "POST", &path, Some(&body.to_string()))) }
     })
 }
 

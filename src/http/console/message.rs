@@ -254,12 +254,12 @@ fn dead_letter_section(
                     p { "These groups will receive the message, even if they have already processed it: " (group_names(message.cursors.iter().map(|cursor| cursor.group.as_str()))) "." }
                     button form="letter" name="onlyFailedGroup" value="false" { "Replay for all groups" }
                 }
-                details { summary { "Replay from the command line" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), Some(r#"{"onlyFailedGroup":true}"#))) }
+                details { summary { "Replay from the command line" } (curl("retry", &visitor.endpoint, "POST", &format!("{path}/retry"), Some(r#"{"onlyFailedGroup":true}"#))) }
                 details #deletion {
                     summary { "Delete the dead letter" }
                     p { "This deletes the message's dead letters for all consumer groups, and cannot be undone." }
                     button form="letter" formaction="delete-letter" { "Delete permanently" }
-                    (curl("delete", &visitor.host, "DELETE", &path, None))
+                    (curl("delete", &visitor.endpoint, "DELETE", &path, None))
                 }
             }
         }

@@ -86,7 +86,7 @@ fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> 
 }
 
 fn first_steps(visitor: &Visitor) -> Markup {
-    let host = &visitor.host;
+    let endpoint = &visitor.endpoint;
     let item = r#"{"items":[{"queue":"orders","partition":"customer-42","payload":{"total":19.99}}]}"#;
     html! {
         section {
@@ -94,8 +94,8 @@ fn first_steps(visitor: &Visitor) -> Markup {
             @if visitor.rights.may("create-queue") {
                 p.start { a.button.go href="queue-options" { "Create a queue" } " Then send and receive a test message here in the console." }
             }
-            (shell("From a terminal, push a message to create your first queue:", "first-push", host, "POST", "api/v1/push", Some(item)))
-            (shell("Then receive the message with a new consumer group:", "first-pop", host, "GET", "api/v1/pop/queue/orders?consumerGroup=billing&subscriptionMode=all", None))
+            (shell("From a terminal, push a message to create your first queue:", "first-push", endpoint, "POST", "api/v1/push", Some(item)))
+            (shell("Then receive the message with a new consumer group:", "first-pop", endpoint, "GET", "api/v1/pop/queue/orders?consumerGroup=billing&subscriptionMode=all", None))
         }
     }
 }

@@ -25,7 +25,7 @@ pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Markup {
                 @if let Some(seconds) = seconds { input type="hidden" name="seconds" value=(seconds); }
                 button.go name="act" value=(act) { (button) }
             }
-            (curl(&format!("{act}-line"), &visitor.host, "POST", &path, body.as_deref()))
+            (curl(&format!("{act}-line"), &visitor.endpoint, "POST", &path, body.as_deref()))
         }
     };
     html! {
@@ -73,7 +73,7 @@ pub fn of_group(queue: &str, group: &str, is_paused: bool, visitor: &Visitor) ->
                     input type="hidden" name="name" value=(group);
                     button.go name="act" value=(act) { (verb) " group" }
                 }
-                (curl("pause-line", &visitor.host, "POST", &path, None))
+                (curl("pause-line", &visitor.endpoint, "POST", &path, None))
             }
         }
     }

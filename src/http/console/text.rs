@@ -4,7 +4,9 @@ use chrono::{DateTime, Utc};
 use maud::{Markup, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+use crate::http::authentication::tenants::TENANT_HEADER;
 use crate::http::json::instant;
+use crate::ids::TenantId;
 
 pub use crate::input::size::format as bytes;
 
@@ -128,23 +130,33 @@ pub fn mark(state: State, label: &str) -> Markup {
     html! { span class={ "state bare " (state.into_str()) } { span.said { (label) } } }
 }
 
+/// Where the curl commands of a page send their requests.
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    /// The request's `Host` header, which is shown when JavaScript is off.
+    pub host: String,
+    pub tenant: TenantId,
+}
+
 /// Renders the curl command for an API request. `path` has no leading slash. In the browser, `console.js` replaces
-/// `host` with the URL at which the user reached the broker.
-pub fn curl(id: &str, host: &str, method: &str, path: &str, body: Option<&str>) -> Markup {
-    shell("Equivalent curl command", id, host, method, path, body)
+/// the host with the URL at which the user reached the broker.
+pub fn curl(id: &str, endpoint: &Endpoint, method: &str, path: &str, body: Option<&str>) -> Markup {
+    shell("Equivalent curl command", id, endpoint, method, path, body)
 }
 
 /// Like [`curl`], with a custom caption. Names in `path` must be [`escaped`], and `body` must be JSON.
-pub fn shell(caption: &str, id: &str, host: &str, method: &str, path: &str, body: Option<&str>) -> Markup {
+pub fn shell(caption: &str, id: &str, endpoint: &Endpoint, method: &str, path: &str, body: Option<&str>) -> Markup {
     let method = if method == "GET" { String::new() } else { format!("-X {method} ") };
     // curl normalizes `.` and `..` in a URL unless it gets `--path-as-is`. A request for a partition named `..` would
     // then address the whole queue.
     let as_is = if path.split('/').any(|part| matches!(part, "." | "..")) { "--path-as-is " } else { "" };
-    let host = utf8_percent_encode(host, ESCAPED_IN_HOST).to_string();
+    let host = utf8_percent_encode(&endpoint.host, ESCAPED_IN_HOST).to_string();
+    let tenant =
+        (endpoint.tenant != TenantId::DEFAULT).then(|| format!("-H '{TENANT_HEADER}: {}' ", endpoint.tenant.0));
     let body = body.map(|body| format!(" -d '{}'", json_for_shell(body)));
     html! {
         div.bar { span.dim { (caption) } button.plain.end type="button" data-copy=(id) { "Copy" } }
-        pre.curl id=(id) { "curl " (as_is) (method) "'" span data-origin { "http://" (host) "/" } (path) "'" (body.unwrap_or_default()) }
+        pre.curl id=(id) { "curl " (as_is) (method) (tenant.unwrap_or_default()) "'" span data-origin { "http://" (host) "/" } (path) "'" (body.unwrap_or_default()) }
     }
 }
 
@@ -185,8 +197,9 @@ mod tests {
     #[test]
     fn names_are_escaped_in_urls_and_shell_commands() {
         assert_eq!(link("queue", &[("name", "a&b='c\"/<i>"), ("text", "")]), "queue?name=a%26b%3D%27c%22%2F%3Ci%3E");
-        assert!(curl("line", "h", "POST", "partitions/../seek", None).into_string().contains("--path-as-is"));
-        let line = curl("line", "h", "POST", &escaped("it's"), Some("{\"a\":\"it's; rm <x>\"}")).into_string();
+        let endpoint = Endpoint { host: "h".to_owned(), tenant: TenantId::DEFAULT };
+        assert!(curl("line", &endpoint, "POST", "partitions/../seek", None).into_string().contains("--path-as-is"));
+        let line = curl("line", &endpoint, "POST", &escaped("it's"), Some("{\"a\":\"it's; rm <x>\"}")).into_string();
         assert!(line.contains("</span>it%27s'"), "{line}");
         assert!(line.contains(r"-d '{&quot;a&quot;:&quot;it\u0027s\u003b rm \u003cx\u003e&quot;}'"), "{line}");
     }

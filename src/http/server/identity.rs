@@ -32,6 +32,8 @@ models! {
         roles: Vec<&'a str> = array(&ROLE),
         /// The tenant that the token names; `*` for all tenants.
         tenant: Option<String>,
+        /// False if the broker ignores the tenant header, and serves only the default tenant.
+        multi_tenant: bool,
         /// Always one entry.
         clusters: Vec<Cluster<'a>>,
     }
@@ -50,7 +52,7 @@ pub async fn me(State(state): State<AppState>, headers: HeaderMap) -> Response {
         Some(guard) => guard.identify(headers.get(header::AUTHORIZATION)).await,
     };
     match shown {
-        Ok(token) => reply(&identity(token.as_deref())),
+        Ok(token) => reply(&identity(token.as_deref(), state.guard.as_ref().is_some_and(|guard| guard.has_tenants()))),
         Err(refusal @ Refusal::KeysUnavailable) => refusal.into_response(),
         Err(refusal) => custom_error(
             "unauthorized",
@@ -60,7 +62,7 @@ pub async fn me(State(state): State<AppState>, headers: HeaderMap) -> Response {
     }
 }
 
-fn identity(token: Option<&Token>) -> Identity<'_> {
+fn identity(token: Option<&Token>, multi_tenant: bool) -> Identity<'_> {
     let roles = token.map_or(vec!["admin"], |token| token.roles.names());
     let role = roles.first().copied();
     let tenant = token.and_then(|token| token.binding).map(|binding| match binding {
@@ -68,5 +70,13 @@ fn identity(token: Option<&Token>) -> Identity<'_> {
         Binding::All => "*".to_owned(),
     });
     let clusters = vec![Cluster { id: "local", name: "local", role }];
-    Identity { standalone: true, user: token.and_then(|token| token.sub.as_deref()), role, roles, tenant, clusters }
+    Identity {
+        standalone: true,
+        user: token.and_then(|token| token.sub.as_deref()),
+        role,
+        roles,
+        tenant,
+        multi_tenant,
+        clusters,
+    }
 }

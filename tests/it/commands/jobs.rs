@@ -62,3 +62,24 @@ async fn one_group_is_paused_and_resumed() {
     ];
     script(&broker, &steps).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_group_has_a_readable_name_that_commands_accept() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "Default", ["a", "b"]).await;
+    assert!(!says(&broker, 0, &["pop", "q"]).await.contains("QUEUE_MODE"));
+    let name = "(default group)";
+    says(&broker, 0, &["group", name, "--dead-letter", "--id", "a"]).await;
+    for line in [
+        &["groups"][..],
+        &["lag"],
+        &["queue", "q"],
+        &["group", name],
+        &["message", "q", "a"],
+        &["erase", "q", "--id", "a", "--dry-run"],
+        &["group", name, "--pause"],
+    ] {
+        let said = says(&broker, 0, line).await;
+        assert!(said.contains(name) && !said.contains("QUEUE_MODE"), "{line:?}: {said}");
+    }
+}

@@ -8,6 +8,7 @@ mod mistakes;
 mod options;
 mod reports;
 mod storage;
+mod tenants;
 #[cfg(target_os = "linux")]
 mod workers;
 mod wraparound;
@@ -271,7 +272,7 @@ fn help_lists_commands_first_and_common_settings_apart_from_the_rest() {
         String::from_utf8(output.stdout).unwrap()
     };
     let overview = help("--help");
-    assert!(overview.lines().count() <= 40, "{overview}");
+    assert!(overview.lines().count() <= 41, "{overview}");
     assert!(overview.find("  serve ").unwrap() < overview.find("--url").unwrap(), "{overview}");
     assert_eq!([help("-h"), help("help")], [overview.as_str(); 2]);
 

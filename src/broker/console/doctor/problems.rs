@@ -3,7 +3,7 @@
 use super::{Finding, Severity};
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::DiskSpace;
-use crate::broker::problems::{Kind, Problem, ProblemFilter, Problems, omitted};
+use crate::broker::problems::{Kind, Problem, ProblemFilter, Problems, group_argument, omitted};
 use crate::ids::TenantId;
 
 const PER_KIND: i64 = 20;
@@ -35,9 +35,8 @@ pub(super) async fn findings(problems: &Problems, disk: Option<DiskSpace>) -> Br
 }
 
 pub fn diagnosis(problem: Problem) -> Diagnosis {
-    let names = [("group", &problem.group), ("queue", &problem.queue)];
-    let names: Vec<String> =
-        names.into_iter().filter_map(|(noun, name)| Some(format!("{noun} {}", name.as_ref()?))).collect();
+    let names = [("group", problem.group.as_deref().map(group_argument)), ("queue", problem.queue.as_deref())];
+    let names: Vec<String> = names.into_iter().filter_map(|(noun, name)| Some(format!("{noun} {}", name?))).collect();
     let mut place = names.join(" on ");
     if let Some(tenant) = problem.tenant.filter(|tenant| *tenant != TenantId::DEFAULT.0) {
         place = if place.is_empty() { format!("tenant {tenant}") } else { format!("{place} of tenant {tenant}") };

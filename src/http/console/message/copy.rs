@@ -97,7 +97,7 @@ pub(super) fn form(visitor: &Visitor, selection: &Selection, message: &ListedMes
                     button { "Push copy" }
                 }
             }
-            @if let Some(body) = &body { (curl("copy", &visitor.host, "POST", "api/v1/push", Some(body))) }
+            @if let Some(body) = &body { (curl("copy", &visitor.endpoint, "POST", "api/v1/push", Some(body))) }
         }
     }
 }

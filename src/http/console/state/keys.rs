@@ -186,7 +186,7 @@ fn details(visitor: &Visitor, KeyName { ns, key }: &KeyName, row: &KeyRow) -> Ma
                     input type="hidden" name="key" value=(key);
                     input type="hidden" name="version" value=(row.version);
                     button.go { @if is_permit { "Release lock" } @else { "Delete key" } }
-                    div { (curl("delete", &visitor.host, "DELETE", &path, Some(&expect))) }
+                    div { (curl("delete", &visitor.endpoint, "DELETE", &path, Some(&expect))) }
                 }
             }
         }

@@ -96,7 +96,7 @@ async fn summary_table(state: &AppState, visitor: &Visitor, of: Tallied, query: 
                 p.more { span data-soon { "Loading " (page) "…" } }
             } @else if prefix.is_empty() {
                 p.more { "There are no " (page) " yet. Applications create " (page) " through the HTTP API, either directly or as part of a transaction." }
-                (shell("Create an example with curl", "example", &visitor.host, "POST", route, Some(example)))
+                (shell("Create an example with curl", "example", &visitor.endpoint, "POST", route, Some(example)))
             } @else {
                 p.more { "No " (place.to_lowercase()) " name starts with " b { (prefix) } "." }
             }

@@ -153,7 +153,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
                     input type="hidden" name="queue" value=(queue);
                     input type="hidden" name="key" value=(key);
                     button.go { "Cancel timer" }
-                    div { (curl("cancel", &visitor.host, "DELETE", &format!("api/v1/timers/{}/{}", escaped(queue), escaped(key)), None)) }
+                    div { (curl("cancel", &visitor.endpoint, "DELETE", &format!("api/v1/timers/{}/{}", escaped(queue), escaped(key)), None)) }
                 }
             }
         }
