@@ -16,20 +16,24 @@ use crate::ids::DEFAULT_PARTITION;
 /// The rows of one table. `--json` prints a whole page of the API.
 const JOBS_SHOWN: usize = 20;
 const ERROR_CHARS_SHOWN: usize = 80;
+const STATES: [&str; 2] = ["retrying", "running"];
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("job_action").requires("job_selection").conflicts_with("act")))]
 #[command(group(ArgGroup::new("job_selection").requires("job_action")))]
 pub struct GroupJobs {
-    /// Retry the jobs of --id or --all now. A running job loses its lease
+    /// Retry the selected jobs now. A running job loses its lease
     #[arg(long, group = "job_action")]
     retry: bool,
-    /// Make dead letters of the jobs of --id or --all
+    /// Make dead letters of the selected jobs
     #[arg(long, group = "job_action")]
     dead_letter: bool,
     /// Select the job with this transaction id, from --partition or else from the default partition
     #[arg(long, group = "job_selection", value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
+    /// Select the job at this offset, from --partition or else from the default partition
+    #[arg(long, group = "job_selection", value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
+    offset: Option<i64>,
     /// Select all jobs that wait for a retry
     #[arg(long, group = "job_selection")]
     all: bool,
@@ -54,9 +58,41 @@ impl GroupJobs {
 
     /// Returns the first page of each queue and state that has jobs. A failure does not hide the rest of the report.
     pub async fn pages(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
+        // An older broker lacks the route for all queues.
+        if let [first, _, ..] = entries
+            && let Ok(pages) = self.pages_of_all(&text_of(&first["name"]), broker).await
+        {
+            return pages;
+        }
+        self.pages_of_each(entries, broker).await
+    }
+
+    async fn pages_of_all(&self, group: &str, broker: &Broker) -> CliResult<Vec<Value>> {
+        let (mut pages, mut after) = (Vec::new(), None::<String>);
+        loop {
+            let filter = query(&[("after", after.as_deref()), ("partition", self.partition.as_deref())]);
+            let listed = broker.get(&format!("/api/v1/consumer-groups/{}/jobs{filter}", escaped(group))).await?;
+            for of_queue in items(&listed["jobs"]).chunk_by(|a, b| a["queue"] == b["queue"]) {
+                for state in STATES {
+                    let jobs: Vec<&Value> = of_queue.iter().filter(|job| job["state"] == state).collect();
+                    if let Some(first) = jobs.first() {
+                        pages.push(
+                            json!({"queueName": first["queue"], "state": state, "total": jobs.len(), "jobs": jobs}),
+                        );
+                    }
+                }
+            }
+            let Some(queue) = listed["stoppedAt"].as_str() else { return Ok(pages) };
+            pages.extend(self.pages_of_each(&[json!({"name": group, "queueName": queue})], broker).await);
+            // An empty parameter counts as absent, and would start the list again.
+            after = Some(queue.max("\u{1}").to_owned());
+        }
+    }
+
+    async fn pages_of_each(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
         let mut pages = Vec::new();
         for entry in entries {
-            for state in ["retrying", "running"] {
+            for state in STATES {
                 let filter = query(&[("state", Some(state)), ("partition", self.partition.as_deref())]);
                 match broker.get(&format!("{}{filter}", jobs_path(entry))).await {
                     Ok(page) if page["total"] == 0 => {}
@@ -80,7 +116,7 @@ impl GroupJobs {
             if self.retry { ("retry", "will be retried now") } else { ("dead-letter", "went to the dead letters") };
         let path = format!("{}/{verb}", jobs_path(entry));
         let mut body = json!({
-            "partition": self.partition, "transactionId": self.id, "all": self.all,
+            "partition": self.partition, "transactionId": self.id, "offset": self.offset, "all": self.all,
             "state": self.running.then_some("running"), "dryRun": true,
         });
         let jobs = |number: &Value| counted(number.as_u64().unwrap_or(0), "job");
@@ -119,11 +155,16 @@ fn time_until(at: &Value) -> String {
     if seconds > 0 { format!("in {}", duration(&json!(seconds))) } else { "now".to_owned() }
 }
 
+fn time_since(at: &Value) -> String {
+    let at = at.as_str().and_then(|text| text.parse::<DateTime<Utc>>().ok());
+    at.map(|at| duration(&json!((Utc::now() - at).num_seconds().max(0)))).unwrap_or_default()
+}
+
 /// Prints the result of [`GroupJobs::pages`].
 pub fn show_jobs(pages: &[Value], out: &mut Out) -> CliResult {
     for page in pages {
         let (title, head, field) = if page["state"] == "running" {
-            ("Running", "lease expires", "leaseExpiresAt")
+            ("Running", "running for", "leaseExpiresAt")
         } else {
             ("Waiting for a retry", "next attempt", "nextAttemptAt")
         };
@@ -143,7 +184,10 @@ pub fn show_jobs(pages: &[Value], out: &mut Out) -> CliResult {
                 text_of(&job["partition"]),
                 text_of(&job["transactionId"]),
                 count(&job["attempts"]),
-                time_until(&job[field]),
+                match time_since(&job["deliveredAt"]) {
+                    _ if page["state"] != "running" => time_until(&job[field]),
+                    age => format!("{age} (lease expires {})", time_until(&job[field])),
+                },
                 if start.len() < error.len() { format!("{start}…") } else { start },
             ]);
         }
@@ -170,7 +214,7 @@ impl Message {
         let partition = self.partition.as_deref().unwrap_or(DEFAULT_PARTITION);
         let path =
             format!("{}/partitions/{}/messages/{}", queue_path(&self.queue)?, escaped(partition), escaped(&self.id));
-        let found = match broker.get(&path).await {
+        let found = match broker.get(&format!("{path}?includeDelayed=true")).await {
             Err(failure) if failure.is_not_found() => {
                 let failure = with_hint(failure, self.partition.as_deref());
                 return Err(names::missing_queue(broker, &self.queue).await.map_or(failure, Failure::Failed));
@@ -179,13 +223,30 @@ impl Message {
         };
         out.print_result(&found, |out| {
             let (id, at, offset) = (shell_word(&self.id), text_of(&found["createdAt"]), count(&found["offset"]));
+            if let Some(due) = found["deliverAt"].as_str() {
+                let key = shell_word(&text_of(&found["timerKey"]));
+                out.line(format!(
+                    "Message {id} is delayed until {due} ({}), as the timer {key}.",
+                    time_until(&found["deliverAt"])
+                ))?;
+                if found["partitionId"].is_null() {
+                    return Ok(());
+                }
+                out.line("An earlier message has the same id.")?;
+            }
+            if found["truncated"] == true {
+                note("The backlog is too large to search all of it, so a replay of this message may still be waiting.");
+            }
             out.line(format!("Message {id} was pushed at {at}, and has offset {offset} in partition {partition}."))?;
             out.line("")?;
             let mut table = Table::new(&["group", "state", "attempts>", "next attempt", "last error"]);
             for group in items(&found["groups"]) {
+                let age =
+                    group["deliveredAt"].is_string().then(|| format!(" for {}", time_since(&group["deliveredAt"])));
+                let replay = group["replayTransactionId"].as_str().map(|id| format!(" (replayed as {id})"));
                 table.row([
                     group_argument(&text_of(&group["consumerGroup"])).to_owned(),
-                    text_of(&group["state"]).replace('_', " "),
+                    text_of(&group["state"]).replace('_', " ") + &age.unwrap_or_default() + &replay.unwrap_or_default(),
                     count(&group["attempts"]),
                     time_until(&group["nextAttemptAt"]),
                     group["lastError"].as_str().unwrap_or_default().to_owned(),

@@ -79,6 +79,7 @@ static ROUTES: &[&[Route]] = &[
     console::erasure::ROUTES,
     console::groups::ROUTES,
     console::group::ROUTES,
+    console::jobs::ROUTES,
     console::messages::ROUTES,
     console::message::ROUTES,
     console::dead_letters::ROUTES,

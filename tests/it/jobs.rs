@@ -296,3 +296,44 @@ async fn an_error_does_not_outlive_its_expired_message() {
     }
     assert_eq!(stored(&broker, "secret").await, 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lookup_of_a_message_follows_its_replays_and_finds_a_delayed_one() {
+    let broker = with_queues(false).await;
+    for (queue, _) in KINDS {
+        let expect = async |wanted: &str| assert_eq!(state(&broker, queue, "p", "m").await["state"], wanted, "{queue}");
+        broker.push_ids(queue, "p", ["m"]).await;
+        let mut held = take(&broker, queue, "p", 1).await.remove(0);
+        for is_for_one in [false, true] {
+            broker.ack_one("g", held.item("dlq")).await;
+            expect("dead_letter").await;
+            let path = format!("/api/v1/messages/{}/{}/retry", held.partition_id, held.transaction_id);
+            broker.post_json(&path, &json!({ "onlyFailedGroup": is_for_one })).await.expect(200);
+            expect("pending").await;
+            held = take(&broker, queue, "p", 1).await.remove(0);
+            let said = run(&broker, 0, &["message", queue, "m", "-p", "p"], b"").await.0;
+            assert!(said.contains("running for ") && said.contains(&held.transaction_id), "{said}");
+        }
+        broker.ack_one("g", held.item("completed")).await;
+        expect("completed").await;
+
+        let item = json!({ "queue": queue, "transactionId": "later", "payload": 1, "delayMs": 86_400_000 });
+        broker.post_json("/api/v1/push", &json!({ "items": [item] })).await.expect(201);
+        assert!(run(&broker, 0, &["message", queue, "later"], b"").await.0.contains("is delayed until"));
+        run(&broker, 1, &["message", queue, "later", "-p", "p"], b"").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewal_keeps_the_time_at_which_a_job_was_delivered() {
+    let broker = with_queues(false).await;
+    for (queue, _) in KINDS {
+        broker.push_ids(queue, "p", ["m"]).await;
+        let before = chrono::Utc::now().timestamp_millis();
+        let held = take(&broker, queue, "p", 1).await.remove(0);
+        let pop = before..=chrono::Utc::now().timestamp_millis();
+        broker.extend(&held.lease_id, 3600).await;
+        let at = list(&broker, queue, "").await["jobs"][0]["deliveredAt"].take();
+        assert!(pop.contains(&chrono::DateTime::parse_from_rfc3339(at.as_str().unwrap()).unwrap().timestamp_millis()));
+    }
+}

@@ -77,6 +77,7 @@ class Tour:
         failed = self.call("GET", "pop/queue/mail?consumerGroup=billing&subscriptionMode=all&batch=2&wait=true")["messages"][0]
         self.call("POST", "ack", {**failed, "status": "failed", "error": "mailbox full", "delayMs": 600_000, "keepLease": True})
         assert {job["state"] for job in self.call("GET", jobs)["jobs"]} == {"running", "retrying"}
+        self.call("GET", "consumer-groups/billing/jobs")
         self.call("GET", "resources/queues/mail/partitions/eu/messages/failed")
         self.call("GET", "resources/queues/mail/partitions/eu/messages/none", status=404)
         for action in ("retry", "dead-letter"):

@@ -1,15 +1,27 @@
-//! Caches the lists of a consumer group's jobs, which scan the queue's partitions.
+//! Caches the lists of jobs, which scan partitions.
 
 use std::sync::Arc;
 
 use super::{Console, QUERY_WAIT};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
+use crate::broker::jobs::search::{FoundJob, JobKind, JobSearch, Scanned};
 use crate::broker::jobs::{JobPage, JobRange, Jobs};
 
 const JOBS_MAX: usize = 20;
 
 impl Console {
+    pub async fn search_jobs(
+        &self,
+        jobs: &Jobs,
+        kind: JobKind,
+        search: &JobSearch,
+    ) -> BrokerResult<Option<Arc<Scanned<FoundJob>>>> {
+        let (jobs, asked) = (jobs.clone(), search.clone());
+        let find = async move { Ok(Arc::new(jobs.search(kind, &asked).await?.0)) };
+        self.caches.job_searches.get_or_refresh(&(kind, search.clone()), QUERY_WAIT, find).await
+    }
+
     pub async fn job_page(&self, jobs: &Jobs, queue: &Queue, range: JobRange) -> BrokerResult<Option<Arc<JobPage>>> {
         // The name keeps tenants apart if a failover gives the queue's id to another queue.
         let key = (queue.qualified_name().to_owned(), range.clone());

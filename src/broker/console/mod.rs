@@ -26,6 +26,7 @@ use crate::broker::inspect::groups::GroupList;
 use crate::broker::inspect::messages::MessageFilter;
 use crate::broker::inspect::search::Search;
 use crate::broker::inspect::{Inspection, Overview, QueueFilter, QueueSummary};
+use crate::broker::jobs::search::{FoundJob, JobKind, JobSearch, Scanned};
 use crate::broker::jobs::{JobPage, JobRange};
 use crate::broker::problems::Problems;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
@@ -79,6 +80,7 @@ struct Caches {
     stream_queries: ResultCache<(TenantId, String), Arc<[QuerySummary]>>,
     messages: ResultCache<MessageFilter, Arc<MessageList>>,
     jobs: ResultCache<(QueueName, JobRange), Arc<JobPage>>,
+    job_searches: ResultCache<(JobKind, JobSearch), Arc<Scanned<FoundJob>>>,
     searches: ResultCache<Search, Arc<MessageList>>,
     previews: ResultCache<Seek, Option<SeekPreview>>,
     summaries: ResultCache<QueueName, Option<QueueSummary>>,
@@ -291,6 +293,7 @@ impl Console {
         self.caches.queues.invalidate();
         self.caches.busiest.invalidate();
         self.caches.places.invalidate();
+        self.caches.job_searches.invalidate();
         self.caches.jobs.invalidate();
         self.caches.messages.invalidate();
         self.caches.searches.invalidate();

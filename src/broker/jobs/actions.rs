@@ -117,7 +117,7 @@ impl Jobs {
                 }
                 continue;
             }
-            let Job { row, last_error } = self.job(queue, row);
+            let Job { row, last_error } = self.job(queue.qualified_name(), row);
             let reason = last_error.as_deref().unwrap_or(DEFAULT_REASON);
             let Some(source) = self.segment_of(&row, &mut segment).await? else {
                 report.add(JobOutcome::Gone);

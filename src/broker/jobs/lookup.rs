@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use chrono::{DateTime, Utc};
+
 use super::{Job, JobFilter, JobRange, Jobs};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail};
 use crate::broker::messages::headers;
 use crate::ids::{Offset, QueueName};
+use crate::store::admin::job_scans::{DelayedJob, JobSearch};
 use crate::store::inspect::messages::GroupFailure;
 
 /// The most groups whose attempts and errors are read for one message.
 const GROUPS_MAX: usize = 10_000;
+const TIMER_PAGE_ROWS: i64 = 50_000;
 
 #[derive(Debug)]
 pub enum GroupState {
@@ -22,7 +26,41 @@ pub enum GroupState {
     DeadLetter(GroupFailure),
 }
 
+impl GroupState {
+    pub(super) fn is_over(&self) -> bool {
+        matches!(self, GroupState::Completed | GroupState::DeadLetter(_))
+    }
+}
+
 impl Jobs {
+    /// Finds a timer that will push a message with this transaction id, and returns it with its creation time. This can
+    /// read all timers of the queue.
+    pub async fn find_delayed(
+        &self,
+        queue: QueueName<&str>,
+        partition: &str,
+        id: &str,
+    ) -> BrokerResult<Option<(DateTime<Utc>, DelayedJob)>> {
+        let [name, partition, id] = [queue.name, partition, id].map(|text| Some(text.to_owned()));
+        let mut search = JobSearch {
+            tenant: queue.tenant,
+            queue: name,
+            partition,
+            id,
+            limit: 1,
+            rows_max: TIMER_PAGE_ROWS,
+            ..JobSearch::default()
+        };
+        loop {
+            let _permit = self.inspection.scan_permit().await?;
+            let mut page = self.store.scan_delayed(&search).await?;
+            match (page.found.pop(), page.next) {
+                (None, Some(next)) => search.from = next,
+                (found, _) => return Ok(found.map(|(copy, timer)| (copy.created_at, timer))),
+            }
+        }
+    }
+
     /// Returns the id by which clients name a partition.
     pub async fn partition_id(&self, queue: QueueName<&str>, partition: &str) -> BrokerResult<Option<String>> {
         let Some(queue) = self.inspection.find(queue).await? else { return Ok(None) };
@@ -41,11 +79,15 @@ impl Jobs {
         let (partition, offset) = (Some(message.place.partition_name.as_str()), Some(message.offset.0));
         let range = JobRange { group: None, ..JobFilter { group: "", state: None, partition, offset }.range(queue) };
         let rows = self.store.group_jobs(&range, GROUPS_MAX).await?;
-        Ok(rows.into_iter().map(|row| self.job(queue, row)).collect())
+        Ok(rows.into_iter().map(|row| self.job(queue.qualified_name(), row)).collect())
     }
 
     /// Returns the state of the message in each group for which it is meant.
-    pub async fn states(&self, queue: &Queue, message: &ListedMessage) -> BrokerResult<BTreeMap<String, GroupState>> {
+    pub(super) async fn states(
+        &self,
+        queue: &Queue,
+        message: &ListedMessage,
+    ) -> BrokerResult<BTreeMap<String, GroupState>> {
         let only = message.frame.as_ref().and_then(|frame| frame.headers.as_deref()).and_then(headers::only_group);
         let mut states = BTreeMap::new();
         // A timer that could not fire has a dead letter, but was never in the log.

@@ -1,8 +1,11 @@
 //! Shows an operator the *jobs* of a consumer group: the messages that are running or wait for a retry. `actions.rs`
-//! retries and dead-letters them, and `lookup.rs` tells the state of one message in every group.
+//! retries and dead-letters them, `search.rs` finds them across queues, and `lookup.rs` and `replays.rs` tell the state
+//! of one message in every group.
 
 pub mod actions;
 pub mod lookup;
+mod replays;
+pub mod search;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,7 +21,7 @@ use crate::broker::inspect::Inspection;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::segment::Frames;
 use crate::broker::statistics::counters::Activity;
-use crate::ids::{PartitionId, QueueName};
+use crate::ids::{PartitionId, QueueName, uuid_time_ms};
 use crate::store::Store;
 pub use crate::store::admin::jobs::{JobRange, JobRow, JobState};
 use crate::store::dead_letters::LetterSource;
@@ -68,6 +71,12 @@ pub struct Job {
 }
 
 impl Job {
+    /// When a running job was delivered. Renewals overwrite the stored times, so this is the time in its lease id.
+    pub fn delivered_at(&self) -> Option<DateTime<Utc>> {
+        let lease = self.row.lease_id.filter(|_| self.row.state == JobState::Running)?;
+        DateTime::from_timestamp_millis(uuid_time_ms(lease)?)
+    }
+
     pub fn lease_expires_at(&self) -> Option<DateTime<Utc>> {
         self.row.due_at.filter(|_| self.row.state == JobState::Running)
     }
@@ -122,16 +131,15 @@ impl Jobs {
         for row in rows {
             if let Some(source) = self.segment_of(&row, &mut segment).await? {
                 let id = with_frame(source, row.partition, row.offset, |frame| frame.transaction_text().into_owned())?;
-                jobs.push((id, self.job(queue, row)));
+                jobs.push((id, self.job(queue.qualified_name(), row)));
             }
         }
         Ok((JobPage { jobs, total, next }, held))
     }
 
-    fn job(&self, queue: &Queue, row: JobRow) -> Job {
+    fn job(&self, queue: QueueName<&str>, row: JobRow) -> Job {
         let stored = row.last_error();
-        let last_error =
-            stored.and_then(|error| last_errors::text_of(&self.encryption, queue.qualified_name(), &error));
+        let last_error = stored.and_then(|error| last_errors::text_of(&self.encryption, queue, &error));
         Job { row, last_error }
     }
 

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::broker::jobs::actions::{ActionReport, JobAction};
 use crate::broker::jobs::lookup::GroupState;
+use crate::broker::jobs::search::{JobDetail, JobKind, JobSearch, SCANNED_ROWS_MAX, ScanPosition};
 use crate::broker::jobs::{Job, JobFilter, JobState};
 use crate::http::error::{ApiError, ApiResult, envelope};
 use crate::http::request::audited::nothing_done;
@@ -21,6 +22,9 @@ use crate::http::state::AppState;
 use crate::ids::DEFAULT_PARTITION;
 
 pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/consumer-groups/{group}/jobs" ReadOnly Tenant "List a group's running and retrying messages in all queues" => list_in_queues)
+        .query(&[&[PARTITION, Parameter::new("after", Kind::Text, "Only queues whose names sort after this one")]])
+        .returns(QueueJobList::SCHEMA),
     route!(get "/api/v1/consumer-groups/{group}/queues/{queue}/jobs" ReadOnly Tenant "List the messages that are running or wait for a retry" => list)
         .query(&[LISTING])
         .returns(GroupJobList::SCHEMA)
@@ -38,15 +42,17 @@ pub const ROUTES: &[Route] = &[
         .returns(GroupJobsChanged::SCHEMA)
         .responses(&[ABSENT, UNCHANGED]),
     route!(get "/api/v1/resources/queues/{queue}/partitions/{partition}/messages/{transaction}" ReadOnly Tenant "Get the state of a message in each consumer group" => look_up)
+        .query(&[&[Parameter::new("includeDelayed", Kind::Boolean, "Also search the timers of the queue")]])
         .returns(MessageStates::SCHEMA)
         .responses(&[ABSENT]),
 ];
 
 const LIMIT_DEFAULT: i64 = 100;
 const LIMIT_MAX: i64 = 500;
+const PARTITION: Parameter = Parameter::new("partition", Kind::Text, "Only jobs of the partition with this name");
 const LISTING: &[Parameter] = &[
     Parameter::new("state", Kind::OneOf(&["running", "retrying"]), "Only jobs in this state"),
-    Parameter::new("partition", Kind::Text, "Only jobs of the partition with this name"),
+    PARTITION,
     Parameter::new("limit", Kind::Count, "Page size; default 100, at most 500"),
     Parameter::new("from", Kind::Text, "The field `next` of the previous page"),
 ];
@@ -90,6 +96,8 @@ models! {
         failures: Option<i32>,
         /// The start of the last error that a consumer reported.
         last_error: Option<&'a str>,
+        /// When a running message was delivered.
+        delivered_at: Option<Time>,
         lease_expires_at: Option<Time>,
         /// The current time if the message is due.
         next_attempt_at: Option<Time>,
@@ -97,6 +105,7 @@ models! {
 
     /// A message that is running or waits for a retry.
     struct GroupJob<'a> {
+        queue: &'a str,
         partition: &'a str,
         offset: i64,
         transaction_id: &'a str,
@@ -110,6 +119,13 @@ models! {
         /// Number of jobs on this and all later pages.
         total: i64,
         next: Option<String>,
+    }
+
+    /// The jobs of whole queues, sorted by queue, partition and offset.
+    struct QueueJobList<'a> {
+        jobs: Vec<GroupJob<'a>>,
+        /// The queue that did not fit. List its jobs separately, and pass its name as `after` to continue.
+        stopped_at: Option<&'a str>,
     }
 
     /// The result of retrying or dead-lettering jobs.
@@ -127,6 +143,8 @@ models! {
     /// The state of a message in one consumer group.
     struct MessageGroupState<'a> {
         consumer_group: &'a str,
+        /// Set if this is the state of a replay of the message.
+        replay_transaction_id: Option<&'a str>,
         #[serde(flatten)]
         progress: DeliveryProgress<'a>,
     }
@@ -135,11 +153,18 @@ models! {
     struct MessageStates<'a> {
         queue: &'a str,
         partition: &'a str,
-        partition_id: Uuid,
+        /// Null for a message that is still delayed.
+        partition_id: Option<Uuid>,
         transaction_id: &'a str,
+        /// -1 for a message that has never been in the partition.
         offset: i64,
         created_at: Time,
         groups: Vec<MessageGroupState<'a>>,
+        /// Whether the backlog was too large to search all of it for replays.
+        truncated: bool,
+        /// With `includeDelayed`, when a timer will push a message with this id.
+        deliver_at: Option<Time>,
+        timer_key: Option<&'a str>,
     }
 }
 
@@ -149,8 +174,19 @@ fn progress_of(job: &Job) -> DeliveryProgress<'_> {
         attempts: Some(job.row.attempts),
         failures: Some(job.row.failures),
         last_error: job.last_error.as_deref(),
+        delivered_at: job.delivered_at().map(Time::millis),
         lease_expires_at: job.lease_expires_at().map(Time::millis),
         next_attempt_at: job.next_attempt_at().map(Time::millis),
+    }
+}
+
+fn listed_job<'a>(queue: &'a str, transaction_id: &'a str, job: &'a Job) -> GroupJob<'a> {
+    GroupJob {
+        queue,
+        partition: &job.row.partition_name,
+        offset: job.row.offset.0,
+        transaction_id,
+        progress: progress_of(job),
     }
 }
 
@@ -163,7 +199,15 @@ fn progress_in(group: &GroupState) -> DeliveryProgress<'_> {
             ("dead_letter", None, Some(letter.retry_count.saturating_add(1)), Some(letter.reason.as_str()))
         }
     };
-    DeliveryProgress { state, attempts, failures, last_error, lease_expires_at: None, next_attempt_at: None }
+    DeliveryProgress {
+        state,
+        attempts,
+        failures,
+        last_error,
+        delivered_at: None,
+        lease_expires_at: None,
+        next_attempt_at: None,
+    }
 }
 
 pub fn parse_state(text: Option<&str>) -> ApiResult<Option<JobState>> {
@@ -207,14 +251,32 @@ async fn list(
         range.from = from;
     }
     let (page, held) = jobs.list(&queue, &range, limit).await?;
-    let listed = page.jobs.iter().map(|(id, job)| GroupJob {
-        partition: &job.row.partition_name,
-        offset: job.row.offset.0,
-        transaction_id: id,
-        progress: progress_of(job),
-    });
+    let listed = page.jobs.iter().map(|(id, job)| listed_job(&queue.name, id, job));
     let body = GroupJobList { jobs: listed.collect(), total: page.total, next: page.next.as_ref().map(write_position) };
     Ok(reserved_json(encode(&body), held))
+}
+
+async fn list_in_queues(state: AppState, caller: Caller, Path(group): Path<String>, query: Query) -> ApiResult {
+    check_name("group", &group)?;
+    let search = JobSearch {
+        tenant: caller.tenant,
+        group: Some(group),
+        partition: query.name("partition")?.map(str::to_owned),
+        from: query.name("after")?.map(ScanPosition::after_queue).unwrap_or_default(),
+        limit: LIMIT_MAX as usize,
+        rows_max: SCANNED_ROWS_MAX,
+        ..JobSearch::default()
+    };
+    let kind = JobKind::Unfinished(&[JobState::Running, JobState::Retrying]);
+    let (page, held) = state.broker()?.jobs().search(kind, &search).await?;
+    let stopped_at = page.next.as_ref().map(|next| next.queue.as_str());
+    let jobs = page.found.iter().filter_map(|found| match &found.detail {
+        JobDetail::Unfinished(job) if stopped_at != Some(found.queue.as_str()) => {
+            Some(listed_job(&found.queue, &found.id, job))
+        }
+        _ => None,
+    });
+    Ok(reserved_json(encode(&QueueJobList { jobs: jobs.collect(), stopped_at }), held))
 }
 
 async fn retry(state: AppState, caller: Caller, Path(names): Path<(String, String)>, body: CommandBody) -> ApiResult {
@@ -289,23 +351,37 @@ async fn look_up(
     state: AppState,
     caller: Caller,
     Path((queue, partition, id)): Path<(String, String, String)>,
+    query: Query,
 ) -> ApiResult {
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;
     let broker = state.broker()?;
-    let Some(found) = broker.jobs().find(caller.queue(&queue), &partition, &id).await? else {
+    // The timers come first, so that a message whose timer fires meanwhile is found in the log.
+    let delayed = if query.boolean("includeDelayed")? == Some(true) && !id.contains('\0') {
+        broker.jobs().find_delayed(caller.queue(&queue), &partition, &id).await?
+    } else {
+        None
+    };
+    let fate = broker.jobs().fate(caller.queue(&queue), &partition, &id).await?;
+    let (fate, (scheduled_at, timer)) = (fate.as_ref(), delayed.unzip());
+    let Some(created_at) = fate.map(|fate| fate.created_at).or(scheduled_at) else {
         return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
     };
-    let states = broker.jobs().states(&found.queue, &found.message).await?;
-    let groups =
-        states.iter().map(|(name, group)| MessageGroupState { consumer_group: name, progress: progress_in(group) });
+    let groups = fate.into_iter().flat_map(|fate| &fate.groups).map(|(name, (group, replay))| MessageGroupState {
+        consumer_group: name,
+        replay_transaction_id: replay.as_deref(),
+        progress: progress_in(group),
+    });
     Ok(reply(&MessageStates {
         queue: &queue,
         partition: &partition,
-        partition_id: broker.ids().partition(found.message.place.partition),
+        partition_id: fate.map(|fate| broker.ids().partition(fate.partition)),
         transaction_id: &id,
-        offset: found.message.offset.0,
-        created_at: Time::millis(found.message.created_at),
+        offset: fate.map_or(-1, |fate| fate.offset.0),
+        created_at: Time::millis(created_at),
         groups: groups.collect(),
+        truncated: fate.is_some_and(|fate| fate.is_cut),
+        deliver_at: timer.as_ref().map(|timer| Time::millis(timer.deliver_at)),
+        timer_key: timer.as_ref().map(|timer| timer.key.as_str()),
     }))
 }

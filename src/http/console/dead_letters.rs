@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::cause::cause_text;
 use super::frame::{PageResult, Tab, Visitor};
 use super::graph::bars;
-use super::jobs;
+use super::letter_jobs;
 use super::page::Page;
 use super::problems::{group_name, row_id};
 use super::queues::choice;
@@ -262,7 +262,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     options.extend(queues.iter().map(|queue| (queue.as_str(), queue.as_str())));
     let body = html! {
         (notice)
-        (jobs::list(&jobs, visitor.rights.may("cancel-job")))
+        (letter_jobs::list(&jobs, visitor.rights.may("cancel-job")))
         form.split data-state method="get" action="dead-letters" {
             div.table {
                 div.filters {

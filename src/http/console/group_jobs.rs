@@ -5,7 +5,7 @@ use maud::{Markup, html};
 
 use super::forms::{outcome, required};
 use super::frame::{PageResult, Visitor};
-use super::text::{State as Health, count, counted, duration, link};
+use super::text::{State as Health, count, counted, duration, link, seconds_since};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::jobs::actions::{ActionReport, JobAction};
 use crate::broker::jobs::{Job, JobFilter, JobPage, JobState};
@@ -31,7 +31,7 @@ pub async fn section(
     }
     let page = broker.console().job_page(broker.jobs(), queue, range).await?;
     let (title, none, due) = match wanted {
-        JobState::Running => ("Running", "No job is running.", "Lease expires"),
+        JobState::Running => ("Running", "No job is running.", "Running for"),
         _ => ("Waiting for a retry", "No job is waiting for a retry.", "Next attempt"),
     };
     let name = queue.name.as_str();
@@ -64,9 +64,14 @@ fn due_in(job: &Job) -> String {
     if left > 0.0 { format!("in {}", duration(left.ceil())) } else { "now".to_owned() }
 }
 
-fn summary(job: &Job) -> String {
+fn running_for(job: &Job) -> Option<String> {
+    job.delivered_at().map(|at| duration(seconds_since(at).floor()))
+}
+
+pub fn summary(job: &Job) -> String {
     let event = if job.row.state == JobState::Running { "lease expires" } else { "next attempt" };
-    format!("{}, {event} {}", counted(job.row.attempts.into(), "attempt"), due_in(job))
+    let age = running_for(job).map(|age| format!("running for {age}, ")).unwrap_or_default();
+    format!("{}, {age}{event} {}", counted(job.row.attempts.into(), "attempt"), due_in(job))
 }
 
 fn row(visitor: &Visitor, queue: &str, id: &str, job: &Job, ids: IdSpace) -> Markup {
@@ -75,12 +80,12 @@ fn row(visitor: &Visitor, queue: &str, id: &str, job: &Job, ids: IdSpace) -> Mar
         tr {
             td.fill {
                 a.cut title=(id) href=(link("message", &[("partition", partition.as_str()), ("id", id), ("offset", offset.as_str())])) { (id) }
-                @if let Some(error) = &job.last_error { span.cut.dim.mono { (visitor.rights.payload(|| html! { (error) })) } }
+                @if let Some(error) = &job.last_error { span.reason.dim.mono { (visitor.rights.payload(|| html! { (error) })) } }
                 span.dim.brief { (summary(job)) }
             }
             td.r3 { span.cut.narrow title=(job.row.partition_name) { (job.row.partition_name) } }
             td.n.r2 { (count(job.row.attempts.into())) }
-            td.r2 { (due_in(job)) }
+            td.r2 title=(summary(job)) { (running_for(job).unwrap_or_else(|| due_in(job))) }
             td { (buttons(visitor, queue, job)) }
         }
     }
@@ -96,22 +101,23 @@ pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
 }
 
 fn buttons(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
+    html! { @if visitor.rights.may("change-jobs") { form.acts method="post" action="change-jobs" { (controls(queue, job)) } } }
+}
+
+/// The fields and buttons of a form for [`apply`].
+pub fn controls(queue: &str, job: &Job) -> Markup {
     let row = &job.row;
     let warning =
         (row.state == JobState::Running).then_some("Takes the job from its consumer, but does not stop the handler");
     html! {
-        @if visitor.rights.may("change-jobs") {
-            form.acts method="post" action="change-jobs" {
-                input type="hidden" name="queue" value=(queue);
-                input type="hidden" name="name" value=(row.group_name);
-                input type="hidden" name="jobPartition" value=(row.partition_name);
-                input type="hidden" name="jobOffset" value=(row.offset.0);
-                // A job that has started since the page was rendered must keep its lease.
-                @if row.state == JobState::Retrying { input type="hidden" name="state" value="retrying"; }
-                button name="act" value="retry" title=[warning] { "Retry now" }
-                button name="act" value="dead-letter" title=[warning] { "Dead-letter" }
-            }
-        }
+        input type="hidden" name="queue" value=(queue);
+        input type="hidden" name="name" value=(row.group_name);
+        input type="hidden" name="jobPartition" value=(row.partition_name);
+        input type="hidden" name="jobOffset" value=(row.offset.0);
+        // A job that has started since the page was rendered must keep its lease.
+        @if row.state == JobState::Retrying { input type="hidden" name="state" value="retrying"; }
+        button name="act" value="retry" title=[warning] { "Retry now" }
+        button name="act" value="dead-letter" title=[warning] { "Dead-letter" }
     }
 }
 

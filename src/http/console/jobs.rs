@@ -1,46 +1,178 @@
-//! Renders the progress of replay and delete jobs at the top of the dead-letter page.
+//! The page `/console/jobs`, which lists the running, retrying, delayed and dead jobs of all queues.
 
+mod row;
+
+use futures_util::future::try_join_all;
 use maud::{Markup, html};
 
-use super::text::{count, moment, seconds_since};
-use crate::broker::admin::letter_jobs::{JobAction, JobState, LetterJob};
+use super::forms::submitted;
+use super::frame::{PageQuery, PageResult, Tab, Visitor};
+use super::page::Page;
+use super::queues::choice;
+use super::text::{link, search_box};
+use super::{group_jobs, message};
+use crate::broker::admin::dead_letters::LetterSelector;
+use crate::broker::jobs::JobState;
+use crate::broker::jobs::search::{JobKind, JobSearch, SCANNED_ROWS_MAX, ScanPosition};
+use crate::broker::problems::DEFAULT_GROUP_LABEL;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::request::body::CommandBody;
+use crate::http::request::extract::Query;
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+use crate::ids::{QUEUE_MODE_GROUP, TenantId};
 
-/// How long the dead-letter page keeps showing a replay or delete job after it has finished.
-const ENDED_SECONDS: f64 = 3_600.0;
-const ENDED_MAX: usize = 2;
+pub const ROUTES: &[Route] = &[
+    route!(get "/console/jobs" ReadOnly Tenant "List the jobs of all queues" => show).page(),
+    route!(post "/console/change-job" ReadWrite Tenant "Retry, dead-letter or replay a job" => change).page(),
+];
 
-/// Renders the background jobs that replay or delete dead letters: first the running ones, then the latest finished.
-pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
-    let ended = jobs.iter().filter(|job| job.ended_at.is_some_and(|at| seconds_since(at) < ENDED_SECONDS));
-    html! {
-        div #jobs data-live="always" role="status" {
-            @for job in jobs.iter().filter(|job| job.ended_at.is_none()) {
-                form.outcome method="post" action=[may_stop.then_some("cancel-job")] data-soon {
-                    h2 { @if job.state == JobState::Counting { "Counting matching dead letters: " (count(job.total)) " so far" } @else { (so_far(job)) } }
-                    progress value=(job.done + job.kept + job.failed) max=(job.total.max(1)) aria-label="Job progress" {}
-                    div.acts {
-                        @if may_stop { button id={ "stop-" (job.id.0) } name="job" value=(job.id.0) { "Cancel job" } }
-                        span.dim { "The job keeps running if you close this page or the broker restarts." }
-                    }
-                }
-            }
-            @for job in ended.take(ENDED_MAX) {
-                p.note {
-                    span class={ "state " (if job.failed > 0 { "bad" } else { "ok" }) } { (so_far(job)) "." }
-                    span.dim { @if job.order.only_failed_group { "Each message goes only to the consumer group that failed to process it. " } @if job.state == JobState::Cancelled { "The job was cancelled. " } "Started at " (moment(job.created_at)) }
-                    @if let Some(error) = &job.error { code { (error) } }
-                }
-            }
+/// A list of the page: its value of the parameter `state`, its heading, and its jobs.
+type List = (&'static str, &'static str, JobKind);
+
+const LISTS: [List; 4] = [
+    ("running", "Running", JobKind::Unfinished(&[JobState::Running])),
+    ("retrying", "Retrying", JobKind::Unfinished(&[JobState::Retrying])),
+    ("delayed", "Delayed", JobKind::Delayed),
+    ("dead", "Dead", JobKind::Dead),
+];
+const JOBS_MAX: usize = 50;
+/// The length of each list while the page shows all four.
+const OVERVIEW_JOBS_MAX: usize = 5;
+
+/// The filters of the page, read from its query string.
+struct Selection<'q> {
+    query: &'q Query,
+    search: JobSearch,
+}
+
+impl<'q> Selection<'q> {
+    fn read(query: &'q Query, tenant: TenantId) -> ApiResult<Selection<'q>> {
+        let name = |key: &str| Ok::<_, ApiError>(query.name(key)?.map(str::to_owned));
+        let (state, id) = (query.text("state"), name("text")?);
+        if state.is_some_and(|state| LISTS.iter().all(|(key, ..)| *key != state)) {
+            return Err(ApiError::BadRequest(
+                "The parameter state must be running, retrying, delayed or dead.".to_owned(),
+            ));
         }
+        let search = JobSearch {
+            tenant,
+            queue: name("queue")?,
+            group: name("group")?
+                .map(|name| if name == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP.to_owned() } else { name }),
+            partition: name("partition")?,
+            from: state.and(query.text("from")).map(read_position).transpose()?.unwrap_or_default(),
+            limit: if state.is_some() || id.is_some() { JOBS_MAX } else { OVERVIEW_JOBS_MAX },
+            id,
+            rows_max: SCANNED_ROWS_MAX,
+        };
+        Ok(Selection { query, search })
+    }
+
+    fn field(&self, key: &str) -> &'q str {
+        self.query.text(key).unwrap_or_default()
+    }
+
+    fn address(&self, state: &str, from: Option<&ScanPosition>) -> String {
+        let from = from.and_then(|from| serde_json::to_vec(from).ok()).map(hex::encode).unwrap_or_default();
+        let kept = ["text", "queue", "group", "partition"].map(|key| (key, self.field(key)));
+        link("jobs", &[&kept[..], &[("state", state), ("from", from.as_str())]].concat())
+    }
+
+    /// Where the page starts, unless it is the first.
+    fn start(&self) -> Option<&ScanPosition> {
+        Some(&self.search.from).filter(|from| **from != ScanPosition::default())
+    }
+
+    fn own_address(&self) -> String {
+        self.address(self.field("state"), self.start())
     }
 }
 
-fn so_far(job: &LetterJob) -> Markup {
-    html! {
-        (count(job.done)) " of " (count(job.total))
-        @match job.order.action { JobAction::Replay => " dead letters replayed", JobAction::Delete => " dead letters deleted", }
-        @if let Some(queue) = &job.order.to_queue { " into " (queue) }
-        @if job.kept > 0 { ", " (count(job.kept)) " skipped because they had already been replayed" }
-        @if job.failed > 0 { ", " (count(job.failed)) " could not be replayed" }
+fn read_position(text: &str) -> ApiResult<ScanPosition> {
+    // A position that skips a queue is one byte longer than that queue's name.
+    let is_name = |name: &String| name.len() <= crate::ids::NAME_BYTES_MAX + 1 && !name.contains('\0');
+    let position = hex::decode(text).ok().and_then(|json| serde_json::from_slice::<ScanPosition>(&json).ok());
+    position
+        .filter(|at| [&at.queue, &at.group, &at.key].into_iter().all(is_name))
+        .ok_or_else(|| ApiError::BadRequest("The parameter from must come from a link on this page.".to_owned()))
+}
+
+async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
+    page(&state, &visitor, &Selection::read(&query, visitor.caller.tenant)?, html! {}).await
+}
+
+async fn change(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
+    let form = submitted(&body)?;
+    let view = Query::parse(form.text("view").and_then(|address| address.strip_prefix("jobs?")))?;
+    let selection = Selection::read(&view, visitor.caller.tenant)?;
+    let notice = match form.name("letter")? {
+        Some(id) => message::replay_letter(&state, &visitor, &LetterSelector::Id(id.to_owned()), true).await?,
+        None => group_jobs::apply(&state, &visitor, &form).await?,
+    };
+    page(&state, &visitor, &selection, notice).await
+}
+
+async fn page(state: &AppState, visitor: &Visitor, selection: &Selection<'_>, notice: Markup) -> PageResult {
+    let (wanted, id) = (selection.field("state"), selection.field("text"));
+    let (mut states, mut sections) = (vec![("", "Any state")], Vec::new());
+    for list @ (key, title, _) in LISTS {
+        states.push((key, title));
+        if wanted.is_empty() || wanted == key {
+            sections.push(section(state, visitor, selection, list));
+        }
     }
+    let sections = try_join_all(sections).await?;
+    let messages = link("messages", &[("text", id), ("queue", selection.field("queue")), ("since", "all")]);
+    let body = html! {
+        (notice)
+        form.filters data-state action="jobs" {
+            span.find { (search_box(id, "Search by exact id")) }
+            (choice("state", "State", wanted, &states))
+            @for (key, label) in [("queue", "Queue"), ("group", "Consumer group"), ("partition", "Partition")] {
+                input type="text" name=(key) value=(selection.field(key)) placeholder=(label) aria-label=(label);
+            }
+            noscript { button { "Search" } }
+        }
+        div #job-lists data-live {
+            @for section in &sections { (section) }
+            p.more { "Completed jobs, and those that no consumer has received yet, are under " a href=(messages) { "Messages" } "." }
+        }
+    };
+    Page::new(Tab::Jobs, "Jobs", body).with_address(selection.own_address()).show(state, visitor).await
+}
+
+async fn section(
+    state: &AppState,
+    visitor: &Visitor,
+    selection: &Selection<'_>,
+    (key, title, kind): List,
+) -> PageResult<Markup> {
+    let (broker, search, view) = (state.broker()?, &selection.search, selection.own_address());
+    let page = broker.console().search_jobs(broker.jobs(), kind, search).await?;
+    Ok(html! {
+        section.table.jobs id=(key) {
+            div.bar { h2 { (title) } }
+            @if let Some(page) = page.as_deref() {
+                ul.job-list { @for job in &page.found { (row::render(visitor, job, &view, broker.ids())) } }
+                p.more {
+                    @match &page.next {
+                        None => { @if page.found.is_empty() { "No " (key) " jobs found. " } }
+                        Some(next) if page.found.len() < search.limit => {
+                            "The search stopped early to limit its cost, so there may be more. "
+                            a href=(selection.address(key, Some(next))) { "Continue searching" } " "
+                        }
+                        Some(_) if search.limit < JOBS_MAX => { a href=(selection.address(key, None)) { "More " (key) " jobs" } " " }
+                        Some(next) => { a href=(selection.address(key, Some(next))) { "Next page" } " " }
+                    }
+                    @if let Some(next) = page.next.as_ref().filter(|_| kind != JobKind::Dead && search.queue.is_none()) {
+                        a href=(selection.address(key, Some(&ScanPosition::after_queue(&next.queue)))) { "Queues after " (next.queue) } " "
+                    }
+                    @if selection.start().is_some() { a href=(selection.address(key, None)) { "First page" } }
+                }
+            } @else {
+                p.dim data-soon { "Loading jobs…" }
+            }
+        }
+    })
 }

@@ -86,14 +86,24 @@ fn submitted_selection(body: &[u8]) -> ApiResult<Selection> {
 
 pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let selection = submitted_selection(&body)?;
-    if state.spool.maintenance() {
-        let why = outcome(Health::Bad, &html! { "Dead letters cannot be replayed while push maintenance is on." });
-        return page(&state, &visitor, &selection, why).await;
-    }
     let wanted = LetterSelector::Message(selection.partition.clone(), selection.id.clone());
+    let notice = replay_letter(&state, &visitor, &wanted, selection.only_failed_group).await?;
+    page(&state, &visitor, &selection, notice).await
+}
+
+/// Replays one dead letter, and returns the notice that reports the result.
+pub(super) async fn replay_letter(
+    state: &AppState,
+    visitor: &Visitor,
+    wanted: &LetterSelector,
+    only_failed_group: bool,
+) -> PageResult<Markup> {
+    if state.spool.maintenance() {
+        return Ok(outcome(Health::Bad, &html! { "Dead letters cannot be replayed while push maintenance is on." }));
+    }
     let letters = state.broker()?.dead_letters();
-    let to = Destination { only_failed_group: selection.only_failed_group, ..Destination::default() };
-    let notice = match letters.replay(visitor.caller.tenant, &wanted, &to).await {
+    let to = Destination { only_failed_group, ..Destination::default() };
+    let notice = match letters.replay(visitor.caller.tenant, wanted, &to).await {
         Ok(replayed) if replayed.message_id.is_some() => outcome(
             Health::Ok,
             &html! {
@@ -111,7 +121,7 @@ pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
         Err(error) => outcome(Health::Bad, &html! { "The dead letter could not be replayed: " (error.to_string()) }),
     };
     state.broker()?.console().forget();
-    page(&state, &visitor, &selection, notice).await
+    Ok(notice)
 }
 
 pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {

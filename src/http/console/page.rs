@@ -103,6 +103,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageRes
                 }
             }
         }))
+        (entry(Tab::Jobs, "jobs", "Jobs", html! {}))
         (entry(Tab::Queues, "queues", "Queues", number("nav-queues", totals.map(|totals| totals.queues))))
         (entry(Tab::Groups, "groups", "Consumer groups", html! {}))
         (entry(Tab::Messages, "messages", "Messages", html! {}))

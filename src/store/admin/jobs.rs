@@ -104,6 +104,28 @@ impl Store {
         Ok(range.query::<(i64,)>(SQL.as_str(), None).fetch_one(&self.pool).timed("reading cursors").await?.0)
     }
 
+    /// Returns the offset and id of the newest dead letters after the offset `after` that are replays of the message `id`.
+    pub async fn dead_replays(
+        &self,
+        partition: PartitionId,
+        id: &str,
+        after: Offset,
+        limit: usize,
+    ) -> StoreResult<Vec<(i64, String)>> {
+        let query = sqlx::query_as(
+            "SELECT log_offset, transaction_id FROM queen.dead_letters WHERE partition_id = $1 AND log_offset > $3 \
+               AND transaction_id <> $2 AND queen.is_letter_of($2, transaction_id, headers) ORDER BY log_offset DESC LIMIT $4",
+        );
+        query
+            .bind(partition.0)
+            .bind(id)
+            .bind(after.0)
+            .bind(limit as i64)
+            .fetch_all(&self.pool)
+            .timed("finding a dead letter")
+            .await
+    }
+
     /// Finishes the jobs that come with a dead letter and stores it, and makes the others due. `jobs` must be sorted by
     /// partition id and offset. With `takes_batches`, the rest of an ordered batch stays leased for the next call.
     pub async fn change_jobs(

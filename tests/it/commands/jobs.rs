@@ -4,7 +4,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{answers, command, says, script};
-use crate::harness::{PATIENCE, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_workers_are_explained() {
@@ -82,4 +82,22 @@ async fn the_default_group_has_a_readable_name_that_commands_accept() {
         let said = says(&broker, 0, line).await;
         assert!(said.contains(name) && !said.contains("QUEUE_MODE"), "{line:?}: {said}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_jobs_of_a_group_on_many_queues_need_few_requests() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let (client, mut sizes) = (process.client(), [1; 12]);
+    sizes[5] = 510;
+    for (queue, jobs) in numbered("q", 10..22).iter().zip(sizes) {
+        client.push_ids(queue, "p", numbered("m", 0..jobs)).await;
+        client.pop(&Pop::queue(queue).group("g").all().batch(1000).lease(900).wait_ms(20_000)).await;
+    }
+    let shown = answers(&client, &["group", "g"]).await;
+    let totals: Vec<_> = shown["jobs"].as_array().unwrap().iter().map(|page| &page["total"]).collect();
+    assert_eq!(json!(totals), json!(sizes));
+    let metrics = client.get("/metrics/prometheus").await.text;
+    let lines = metrics.lines().filter(|line| line.starts_with("regent_http_requests_total") && line.contains("/jobs"));
+    assert_eq!(lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap()).sum::<u32>(), 4);
 }

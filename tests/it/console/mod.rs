@@ -5,8 +5,10 @@ mod consumers;
 mod diagnoses;
 mod filters;
 mod hostile;
+mod job_list;
 mod jobs;
 mod links;
+mod looking;
 mod overview;
 mod queues;
 mod replays;
@@ -20,7 +22,7 @@ use serde_json::json;
 use crate::harness::{Client, PATIENCE, Pop, Reply, Road, TestBroker, encode, eventually_some};
 
 /// Every page that needs no name.
-const PAGES: [&str; 6] = ["", "queues", "groups", "messages", "dead-letters", "brokers"];
+const PAGES: [&str; 7] = ["", "jobs", "queues", "groups", "messages", "dead-letters", "brokers"];
 
 /// A broker that writes no per-minute statistics. They would include the database errors of other tests in this process.
 async fn without_minutes() -> TestBroker {

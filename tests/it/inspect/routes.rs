@@ -44,6 +44,7 @@ const OWN: &[(&str, &str)] = &[
     ("DELETE", "/api/v1/resources/queues/{queue}/partitions/{partition}"),
     ("DELETE", "/api/v1/resources/queues/{queue}/partitions/{partition}/messages/{transaction}"),
     ("GET", "/api/v1/resources/queues/{queue}/partitions/{partition}/messages/{transaction}"),
+    ("GET", "/api/v1/consumer-groups/{group}/jobs"),
     ("GET", "/api/v1/consumer-groups/{group}/queues/{queue}/jobs"),
     ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/jobs/retry"),
     ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/jobs/dead-letter"),

@@ -1,4 +1,40 @@
--- An operator's changes to messages that are running or wait for a retry.
+-- Lists and changes the messages that are running or wait for a retry.
+
+-- Returns the messages that a group has received and not finished, from the offset `low` to `high` of one partition, in that order. A
+-- message is `pending` if it only lost its lease together with another one. The planner inlines this function, so a LIMIT ends it early.
+CREATE OR REPLACE FUNCTION queen.jobs_of_cursor(part bigint, stored_from bigint, stored_to bigint, reader int, reader_name text,
+    conflates boolean, low bigint, high bigint)
+RETURNS TABLE (log_offset bigint, attempts int, failures int, lease_id uuid, due_at timestamptz, last_error bytea, state text, is_due boolean)
+LANGUAGE sql STABLE AS $$
+    SELECT j.*, coalesce(j.due_at <= statement_timestamp(), true)
+    FROM (SELECT *, greatest(committed + 1, stored_from) AS first, coalesce(batch_end, attempt_end) AS last,
+                 queen.error_offset(last_error) AS failed
+          FROM queen.log_consumers WHERE partition_id = part AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c
+    CROSS JOIN LATERAL (
+        (SELECT log_offset, receives, failures, lease_id, due_at, last_error,
+             CASE WHEN lease_id IS NOT NULL AND due_at > statement_timestamp() THEN 'running'
+                  WHEN failures + expiries > 0 OR num_nonnulls(lease_id, last_error) > 0 OR due_at > statement_timestamp() THEN 'retrying'
+                  ELSE 'pending' END
+         FROM queen.deliveries d WHERE c.handed_out IS NOT NULL AND partition_id = part AND group_id = reader
+             AND log_offset BETWEEN greatest(c.first, low) AND high
+             AND (SELECT group_name = reader_name FROM queen.group_replays WHERE partition_id = part AND log_offset = d.log_offset) IS NOT FALSE
+         ORDER BY log_offset)
+        UNION ALL
+        SELECT o, coalesce(c.attempts, 0), CASE WHEN is_failed THEN c.batch_retry_count ELSE 0 END, c.worker_id,
+            coalesce(c.lease_expires_at, c.not_before), CASE WHEN o = c.failed THEN c.last_error END,
+            CASE WHEN c.lease_expires_at > statement_timestamp() THEN 'running'
+                 WHEN is_failed AND (c.batch_retry_count > 0 OR o = c.failed OR c.worker_id IS NOT NULL OR c.not_before > statement_timestamp())
+                 THEN 'retrying' ELSE 'pending' END
+        FROM (
+            -- The retry state belongs to the message that a nack has named, or else to the first one.
+            SELECT o, o = coalesce(min(o) FILTER (WHERE o = c.failed) OVER (), min(o) OVER ()) AS is_failed
+            FROM generate_series(greatest(c.first, CASE WHEN conflates THEN c.last END), least(coalesce(c.last, c.committed + 1), stored_to)) o
+            WHERE c.handed_out IS NULL
+                AND (SELECT group_name = reader_name FROM queen.group_replays WHERE partition_id = part AND log_offset = o) IS NOT FALSE) m
+        WHERE o BETWEEN low AND high) j
+    WHERE c.batch_retry_count > 0 OR num_nonnulls(c.handed_out, c.last, c.not_before, c.failed) > 0
+$$;
+GRANT EXECUTE ON FUNCTION queen.jobs_of_cursor TO PUBLIC;
 
 -- Makes a message due now, or finishes it if `gives_up` is set. `lease` is the lease that the caller has seen on it.
 --
