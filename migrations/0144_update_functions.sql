@@ -178,6 +178,11 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.later_failures TO PUBLIC;
 
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.lease_began(lease_id uuid) RETURNS timestamptz LANGUAGE sql IMMUTABLE
+RETURN to_timestamp(('x' || encode(substr(uuid_send(lease_id), 1, 6), 'hex'))::bit(48)::bigint / 1000::float8);
+GRANT EXECUTE ON FUNCTION queen.lease_began TO PUBLIC;
+
 -- src/store/pop/functions/prefetch.sql
 CREATE OR REPLACE FUNCTION queen.prefetch_segments(partition bigint, first bigint, last bigint, cached_partitions bigint[],
     cached_from bigint[], cached_to bigint[])

@@ -1,6 +1,6 @@
 """How to cause each kind of problem, and how to end it.
 
-A case gets a queue with its own name. It causes the problem and yields. Once all reports show the problem, the runner executes the
+A case gets a queue with its own name in TENANT. It causes the problem and yields. Once all reports show it, the runner executes the
 command of the remedy, if there is one. The rest of the case does what the remedy says in words.
 """
 
@@ -9,6 +9,7 @@ import os
 import subprocess
 import time
 
+from broker import get
 from cell import Queue, in_background, until
 
 TENANT, MOVING_TENANT = "00000000-0000-0000-0000-0000000000aa", "00000000-0000-0000-0000-0000000000bb"
@@ -33,7 +34,7 @@ def workers_down(queue):
 
 def forgotten_pause(queue):
     fall_behind(queue)
-    queue.cell.regent("group", "g", "--queue", queue.name, "--pause").check_returncode()
+    queue.regent("group", "g", "--queue", queue.name, "--pause").check_returncode()
     yield
     queue.drain()
 
@@ -49,12 +50,12 @@ def poison_message(queue):
         pass
     queue.ack(messages)
     queue.drain()
-    queue.cell.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
+    queue.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
 
 
 def sqs_backoff(queue):
     queue.sqs("CreateQueue")
-    queue.cell.regent("queue", queue.name, "--set", "maxConcurrency=1").check_returncode()
+    queue.regent("queue", queue.name, "--set", "maxConcurrency=1").check_returncode()
     for body in ("bad", "good"):
         queue.sqs("SendMessage", MessageBody=body)
     queue.sqs("ChangeMessageVisibility", ReceiptHandle=queue.receive(), VisibilityTimeout=3600)
@@ -65,10 +66,39 @@ def sqs_backoff(queue):
 def one_partition(queue):
     queue.configure(leaseTime=3600)
     queue.push(2)
-    held = queue.pop()
+    # The job must stay young however long the round takes, or it becomes a long_job.
+    held = [queue.backdate_lease(queue.pop()[0], -3600)]
     in_background(lambda: queue.ack(until("the second message", queue.pop, 900)))
     yield
     queue.ack(held)
+
+
+def hung_job(queue):
+    queue.configure(ordered=False, leaseTime=3600)
+    queue.push()
+    queue.backdate_lease(queue.pop()[0], 3700)
+    yield
+    queue.drain()
+
+
+def hung_partition(queue):
+    queue.configure(leaseTime=3600)
+    queue.push(3)
+    queue.backdate_lease(queue.pop()[0], 70)
+    queue.age(70)
+    yield
+    freed = queue.pop(batch=3)
+    assert len(freed) == 3, freed
+    queue.ack(freed)
+
+
+def missing_token(queue):
+    guarded = queue.cell.start_broker("guarded", "--database-url", queue.cell.database, "--jwt-enabled", "--jwt-secret", "7c" * 32)
+    for _ in range(5):
+        assert get(f"{guarded.url}/api/v1/pop/queue/{queue.name}")[0] == 401
+    yield
+    # This problem ends after ten minutes without a refusal, or with its broker.
+    guarded.stop()
 
 
 def whole_backlog_in_one_pop(queue):
@@ -137,7 +167,7 @@ def never_read(queue):
 
 def paused_queue(queue):
     queue.configure()
-    queue.cell.regent("queue", queue.name, "--pause").check_returncode()
+    queue.regent("queue", queue.name, "--pause").check_returncode()
     yield
 
 
@@ -160,13 +190,13 @@ def dead_letter(queue):
     queue.push()
     queue.ack(queue.pop(), "dlq")
     yield
-    queue.cell.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
+    queue.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
 
 
 def sqs_redrive(queue):
     queue.sqs("CreateQueue")
     arn = queue.sqs("GetQueueAttributes", AttributeNames=["QueueArn"])["Attributes"]["QueueArn"]
-    source = Queue(queue.cell, "source")
+    source = Queue(queue.cell, "source", queue.tenant)
     source.sqs("CreateQueue", Attributes={"RedrivePolicy": f'{{"deadLetterTargetArn":"{arn}","maxReceiveCount":1}}'})
     source.sqs("SendMessage", MessageBody="bad")
     source.receive(VisibilityTimeout=0)
@@ -244,19 +274,21 @@ def errors_of_the_outage(queue):
     queue.cell.sql("UPDATE queen.broker_minutes SET bucket = bucket - interval '1 hour'")
 
 
-# Each case has its kind, its severity and optionally its tenant. The cases of one round are problems at the same time.
+# Each case has its kind and its severity. The cases of one round are problems at the same time.
 ROUNDS = [
     [
         (workers_down, "group_lagging", "critical"),
         (forgotten_pause, "group_paused", "warning"),
         (sqs_backoff, "slots_held", "warning"),
         (one_partition, "idle_consumers", "warning"),
+        (hung_job, "long_job", "warning"),
+        (hung_partition, "long_job", "warning"),
         (whole_backlog_in_one_pop, "large_batches", "warning"),
         (declared_again, "options_removed", "warning"),
         (abandoned_group, "retention_held", "warning"),
         (poison_message, "stuck_messages", "critical"),
         (forgotten_test, "test_consumer", "warning"),
-        (never_read, "no_consumers", "warning", TENANT),
+        (never_read, "no_consumers", "warning"),
         (paused_queue, "queue_paused", "warning"),
         (full_queue, "queue_full", "critical"),
         (no_retention, "queue_growing", "warning"),
@@ -265,13 +297,14 @@ ROUNDS = [
         (short_retention, "expired_unread", "warning"),
     ],
     [
-        (full_tenant, "tenant_full", "critical", TENANT),
+        (missing_token, "tokens_refused", "warning"),
         (interrupted_move, "move_stuck", "critical"),
         (open_transaction, "vacuum_blocked", "warning"),
         (slow_sqs_handler, "late_acks", "warning"),
         (mistyped_status, "unknown_status", "warning"),
         (slow_handler, "late_acks", "warning"),
     ],
+    [(full_tenant, "tenant_full", "critical")],
     [
         (push_maintenance, "maintenance", "warning"),
         (buffered_push, "spooled", "warning"),

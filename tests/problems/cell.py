@@ -10,6 +10,7 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
+import uuid
 from pathlib import Path
 
 from broker import Broker, free_port, get
@@ -134,8 +135,11 @@ def log_of(broker):
 
 
 class Queue:
-    def __init__(self, cell, name, tenant=None):
-        self.cell, self.name, self.headers = cell, name, {"x-queen-tenant": tenant} if tenant else {}
+    def __init__(self, cell, name, tenant):
+        self.cell, self.name, self.tenant, self.headers = cell, name, tenant, {"x-queen-tenant": tenant}
+
+    def regent(self, *words):
+        return self.cell.regent(*words, "--tenant", self.tenant)
 
     def configure(self, **options):
         self.cell.call("POST", "/api/v1/configure", {"queue": self.name, "options": options}, self.headers)
@@ -157,11 +161,19 @@ class Queue:
         self.ack(self.pop(batch=100))
 
     def sqs(self, action, **parameters):
-        headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": f"AmazonSQS.{action}"}
+        headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": f"AmazonSQS.{action}"} | self.headers
         return self.cell.call("POST", "/", {"QueueName" if action == "CreateQueue" else "QueueUrl": self.name} | parameters, headers)
 
     def receive(self, **parameters):
         return self.sqs("ReceiveMessage", WaitTimeSeconds=20, **parameters)["Messages"][0]["ReceiptHandle"]
+
+    def backdate_lease(self, message, seconds):
+        """A lease id starts with the time of its pop. Returns the message with its new lease id."""
+        lease = message["leaseId"]
+        older = str(uuid.UUID(f"{int((time.time() - seconds) * 1000):012x}{lease[13:]}"))
+        for table, column in (("deliveries", "lease_id"), ("log_consumers", "worker_id")):
+            self.cell.sql(f"UPDATE queen.{table} SET {column} = '{older}' WHERE {column} = '{lease}'")
+        return message | {"leaseId": older}
 
     def age(self, seconds):
         """Makes the messages and groups older."""

@@ -3,6 +3,7 @@
 use chrono::{DateTime, TimeDelta, Utc};
 
 use super::kind::{Kind, counted};
+use crate::input::shell_word;
 use crate::store::inspect::groups::{GroupTotals, TEST_GROUP};
 use crate::store::problems::Problem;
 
@@ -11,6 +12,8 @@ const BEHIND_SECONDS: i64 = 60;
 pub(super) const FAR_BEHIND_SECONDS: i64 = 300;
 /// Shorter waits beside a backlog are normal.
 const IDLE_SECONDS: i64 = 10;
+/// A job that holds up nothing is reported after this time.
+const LONG_JOB_SECONDS: i64 = 3_600;
 /// A shorter delay of retention is normal for a working group.
 const RETENTION_DELAY_SECONDS: f64 = 2.0;
 
@@ -23,14 +26,22 @@ impl GroupTotals {
         if self.is_group_paused {
             return self.forgotten_pause().into_iter().collect();
         }
-        // Advice about the effects of these two would mislead.
-        if let Some(cause) = self.stuck_messages().or_else(|| self.held_slots()) {
-            return vec![cause];
+        let long_job = self.long_job(pops_are_paused);
+        let is_explained = long_job.is_some() && self.is_held_by_job(pops_are_paused);
+        let mut problems = Vec::from_iter(self.stuck_messages().or_else(|| self.held_slots()));
+        let (has_cause, is_critical) =
+            (is_explained || !problems.is_empty(), problems.iter().any(|cause| cause.is_critical));
+        problems.extend(long_job);
+        let behind = self.behind(pops_are_paused);
+        if has_cause {
+            // Advice about the effects would mislead, but a warning must hide neither a worse problem nor missing consumers.
+            problems.extend(behind.filter(|lag| !is_critical && (lag.is_critical || self.is_unattended())));
+        } else {
+            problems.extend(
+                [behind, self.idle_consumers(), self.large_batches(), self.held_retention()].into_iter().flatten(),
+            );
         }
-        [self.behind(pops_are_paused), self.idle_consumers(), self.large_batches(), self.held_retention()]
-            .into_iter()
-            .flatten()
-            .collect()
+        problems
     }
 
     /// Whether the group works off a backlog under a limit. Without consumers, the limit does not explain the backlog.
@@ -54,14 +65,38 @@ impl GroupTotals {
     /// takes a minute, unless the consumers have put all of those messages off beyond the queue's own timeout.
     fn stands_still(&self) -> bool {
         let is_at_limit = (1..=self.leased_messages).contains(&i64::from(self.max_concurrency));
-        let quiet = self.delivered_at.map_or(0, |at| (self.at - at).num_seconds());
         let threshold = if self.is_put_off { IDLE_SECONDS } else { BEHIND_SECONDS };
-        self.is_sqs && is_at_limit && !self.is_paused && quiet.min(self.overdue()) >= threshold
+        self.is_sqs && is_at_limit && !self.is_paused && self.quiet().min(self.overdue()) >= threshold
+    }
+
+    /// Seconds since the group last received a message.
+    fn quiet(&self) -> i64 {
+        self.delivered_at.map_or(0, |at| (self.at - at).num_seconds())
+    }
+
+    fn is_unattended(&self) -> bool {
+        let is_served = self.delivered_at.is_some() && self.quiet() < IDLE_SECONDS;
+        self.leases == 0 && self.consumers.waiting == 0 && !is_served
+    }
+
+    /// Whether messages have waited for a minute behind the oldest job: in its partition or FIFO message group, or because
+    /// no worker or slot has become free.
+    fn is_held_by_job(&self, pops_are_paused: bool) -> bool {
+        let keeps_order = self.is_ordered || self.is_sqs && self.consumers.waiting > 0 && !self.is_limited();
+        let has_no_capacity = self.quiet() >= BEHIND_SECONDS && (self.consumers.waiting == 0 || self.is_limited());
+        let job = self.oldest_job.as_ref().filter(|job| job.seconds.min(self.overdue()) >= BEHIND_SECONDS);
+        !pops_are_paused && !self.is_paused && job.is_some_and(|job| job.has_backlog && keeps_order || has_no_capacity)
+    }
+
+    /// Starts a remedy with the oldest running job. A problem's texts are logged, so they omit its transaction id.
+    fn with_oldest_job(&self, remedy: &str) -> String {
+        let Some(job) = &self.oldest_job else { return remedy.to_owned() };
+        format!("The oldest running job is at offset {} of partition {}. {remedy}", job.offset, job.partition)
     }
 
     /// Seconds for which the oldest deliverable message has waited, not counting the queue's delivery delay.
     fn overdue(&self) -> i64 {
-        if self.lag > 0 { self.lag_seconds - i64::from(self.delay_seconds) } else { 0 }
+        if self.lag > 0 { self.waiting_seconds - i64::from(self.delay_seconds) } else { 0 }
     }
 
     /// This is never before the group was created, even if its backlog is older.
@@ -79,7 +114,7 @@ impl GroupTotals {
         if self.is_limited() || self.overdue() < threshold {
             return None;
         }
-        let is_served = self.delivered_at.is_some_and(|at| (self.at - at).num_seconds() < IDLE_SECONDS);
+        let check_handlers = self.with_oldest_job("Check whether the handlers are slow or failing, or add consumers.");
         let (cause, remedy) = if pops_are_paused {
             ("Pop maintenance is on, so the group receives no messages.".to_owned(), "Turn pop maintenance off.")
         } else if self.is_paused {
@@ -88,11 +123,11 @@ impl GroupTotals {
         {
             let cause = format!("A retry delay is holding back {}.", counted(self.retrying, "partition"));
             (cause, "Fix the cause of the failures, and retry the messages from the group's page.")
-        } else if self.leases == 0 && self.consumers.waiting == 0 && !is_served {
+        } else if self.is_unattended() {
             ("No consumer is waiting or holds a lease.".to_owned(), "Check that its consumers are running.")
         } else {
             let cause = format!("Its consumers now hold {}.", counted(self.leases, "lease"));
-            (cause, "Check whether its handlers are slow or failing, or add consumers.")
+            (cause, check_handlers.as_str())
         };
         let is_critical = self.has_consumed && self.overdue() >= FAR_BEHIND_SECONDS;
         let age = if self.overdue() >= FAR_BEHIND_SECONDS { "five minutes" } else { "a minute" };
@@ -129,7 +164,7 @@ impl GroupTotals {
             };
             let found = format!(
                 "The same message is redelivered again and again{effect}. Its consumer may need longer than the lease \
-                 time, crash, or keep asking for a retry."
+                 time, crash, or keep asking for a retry without a delay."
             );
             let problem = self.problem(Kind::StuckMessages, predicate).sized(self.stuck, unit);
             let problem = Problem { is_critical: self.is_ordered, ..problem };
@@ -140,6 +175,19 @@ impl GroupTotals {
                 "Fix the consumer, or raise leaseTime. To dead-letter messages whose leases keep expiring, run:";
             problem.explained(found, remedy).with_queue_command("--set maxDeliveries=5")
         })
+    }
+
+    fn long_job(&self, pops_are_paused: bool) -> Option<Problem> {
+        let is_blocking = self.is_held_by_job(pops_are_paused);
+        let job = self.oldest_job.as_ref().filter(|job| is_blocking || job.seconds >= LONG_JOB_SECONDS)?;
+        let (minutes, effect) =
+            (job.seconds / 60, if is_blocking { ", and other messages wait behind it" } else { "" });
+        let found = format!("A consumer has held a job for {}{effect}.", counted(minutes, "minute"));
+        let remedy = self.with_oldest_job("If its handler hangs, restart that worker, or deliver the job again:");
+        let options = format!("--retry --running --partition={} --offset={}", shell_word(&job.partition), job.offset);
+        let problem = self.problem(Kind::LongJob, "has a long-running job").sized(minutes, "min running");
+        let since = Some(self.at - TimeDelta::seconds(job.seconds));
+        Some(Problem { since, ..problem.explained(found, remedy).with_group_command(&options) })
     }
 
     fn held_slots(&self) -> Option<Problem> {
@@ -165,10 +213,13 @@ impl GroupTotals {
                 self.leased_backlog,
                 counted(self.leases, "leased partition")
             );
-            let remedy = "A partition is delivered to one consumer at a time, so push to more partitions. If the messages \
-                          need no order, run:";
+            // No command is offered, because none frees a partition whose handler hangs without repeating that job.
+            let remedy = self.with_oldest_job(
+                "A partition is delivered to one consumer at a time, so check that this job ends. If it does, push to \
+                 more partitions, or set ordered=false if the messages need no order. Neither frees a leased partition.",
+            );
             let problem = self.problem(Kind::IdleConsumers, "has idle consumers").explained(found, remedy);
-            problem.sized(self.consumers.waiting, "waiting").with_queue_command("--set ordered=false")
+            problem.sized(self.consumers.waiting, "waiting")
         })
     }
 

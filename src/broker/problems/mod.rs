@@ -9,6 +9,7 @@ mod groups;
 mod kind;
 mod moves;
 mod queues;
+mod refused_tokens;
 mod report;
 pub mod unknown_statuses;
 pub mod vacuum;
@@ -34,6 +35,7 @@ pub use crate::store::problems::{Problem, ProblemFilter};
 use crate::supervisor::Supervisor;
 pub use cell::database_unavailable;
 pub use kind::{DEFAULT_GROUP_LABEL, Kind, group_argument, group_name};
+use refused_tokens::RefusedTokens;
 use report::Report;
 use unknown_statuses::UnknownStatuses;
 use vacuum::VacuumWatch;
@@ -48,6 +50,7 @@ pub struct Problems {
     peers: Peers,
     vacuum: VacuumWatch,
     unknown_statuses: UnknownStatuses,
+    refused_tokens: RefusedTokens,
     /// Limits the share of time that requests spend on checks.
     requested: ResultCache<(), ()>,
     passes: tokio::sync::Mutex<Passes>,
@@ -82,6 +85,7 @@ impl Problems {
             peers: peers.clone(),
             vacuum: VacuumWatch::new(store.clone()),
             unknown_statuses: UnknownStatuses::default(),
+            refused_tokens: RefusedTokens::default(),
             requested: ResultCache::default(),
             passes: Default::default(),
             outage: Default::default(),
@@ -103,6 +107,10 @@ impl Problems {
 
     pub fn unknown_statuses(&self) -> &UnknownStatuses {
         &self.unknown_statuses
+    }
+
+    pub fn refused_tokens(&self) -> &RefusedTokens {
+        &self.refused_tokens
     }
 
     /// Reads the worst `per_kind` problems of each kind, critical ones first.
@@ -211,6 +219,7 @@ impl Problems {
         problems.extend(self.limits.full_tenants().into_iter().map(cell::full_tenant));
         problems.extend(self.vacuum.problems());
         problems.extend(self.unknown_statuses.problems());
+        problems.extend(self.refused_tokens.problems(name));
         let has_own = !problems.is_empty();
         passes.has_own |= has_own;
         if passes.has_own {

@@ -197,6 +197,19 @@ impl Guard {
         }
     }
 
+    /// Counts a refusal for the list of problems. Unknown paths and pages are left out, because scanners and people
+    /// who have yet to sign in ask for those.
+    pub fn note_refusal(&self, request: &Request, refusal: Refusal) {
+        let AccessRule { path, is_page, access, .. } = *self.rule(request);
+        // Commands try reads that their role may not allow, and continue without them.
+        let is_expected = refusal == Refusal::Forbidden && access == Access::ReadOnly;
+        if !(is_page || path.is_empty() || is_expected || refusal == Refusal::TenantHeader)
+            && let Some(broker) = self.broker.get()
+        {
+            broker.problems().refused_tokens().record(format!("{refusal}."), path);
+        }
+    }
+
     /// The tenant of an SQS request. `key` is its verified access key, or `None` if authentication is off. A key is
     /// always bound to one tenant, which a tenant header must not contradict.
     pub fn tenant_of_key(&self, headers: &HeaderMap, key: Option<&Token>) -> Result<TenantId, Refusal> {

@@ -61,6 +61,7 @@ pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
         Some(Kind::StuckMessages) if group.is_ordered => (State::Bad, "has stuck partitions"),
         Some(Kind::StuckMessages) => (State::Warn, "has stuck messages"),
         Some(Kind::SlotsHeld) => (State::Warn, "stands still"),
+        Some(Kind::LongJob) => (State::Warn, "has a long-running job"),
         _ if group.is_limited() => (State::Ok, "limited"),
         _ if !group.has_consumed && group.lag > 0 => (State::Unknown, "has not consumed yet"),
         Some(_) if worst.as_ref().is_some_and(|problem| problem.is_critical) => (State::Bad, "far behind"),
@@ -190,6 +191,9 @@ fn destination(problem: &Problem) -> (String, &'static str) {
             (link("dead-letters", &[("queue", queue)]), "Replay or delete")
         }
         (Some(Kind::TestConsumer), Some(queue), _) => (link("test-queue", &[("name", queue)]), "Remove it"),
+        (Some(Kind::LongJob), Some(queue), Some(group)) => {
+            (link("jobs", &[("queue", queue), ("group", group), ("state", "running")]), "View jobs")
+        }
         (Some(Kind::UnknownStatus), ..) => (link("dead-letters", &[]), "View dead letters"),
         (Some(Kind::DiskFilling | Kind::TenantFull), ..) => (link("queues", &[]), "View queues"),
         (_, Some(queue), Some(group)) => (link("group", &[("queue", queue), ("name", group)]), "View group"),

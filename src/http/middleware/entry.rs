@@ -155,7 +155,10 @@ where
         Err(AdmissionError::Refused(refusal)) if guard.wants_html(&request) => {
             sign_in::form_for_refusal(&guard, refusal, &request)
         }
-        Err(AdmissionError::Refused(refusal)) => refusal.into_response(),
+        Err(AdmissionError::Refused(refusal)) => {
+            guard.note_refusal(&request, refusal);
+            refusal.into_response()
+        }
     };
     // Drain the body, because a client that is still sending does not read the response.
     drain_body(request.body_mut()).await;

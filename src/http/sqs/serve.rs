@@ -135,19 +135,33 @@ async fn read(state: AppState, responder: Responder, request: Request) -> SqsRes
     let signature = match signature.transpose() {
         Ok(signature) => signature,
         Err(error) => {
+            note_refusal(&state, &error);
             drain_body(&mut body).await;
             return Err(error);
         }
     };
     let body = read_body(&state, &head, body).await?;
     let token =
-        long_work::on_bytes(body.len(), || signature.map(|signature| signature.verify(&head, &body)).transpose())?;
+        long_work::on_bytes(body.len(), || signature.map(|signature| signature.verify(&head, &body)).transpose())
+            .inspect_err(|error| note_refusal(&state, error))?;
     let tenant =
         state.guard.as_ref().map_or(Ok(TenantId::DEFAULT), |guard| guard.tenant_of_key(&head.headers, token.as_ref()));
     let tenant = tenant.map_err(|refusal| Fault::AccessDenied.because(refusal.to_string()))?;
     let (action, fields) = long_work::on_bytes(body.len(), || decode(&head, &body))?;
     let identity = RequestIdentity { tenant, token: token.map(Arc::new) };
     Ok(Call { state, identity, action, responder, head, fields, held: body.held })
+}
+
+/// Counts a request with a bad or expired key for the list of problems.
+fn note_refusal(state: &AppState, error: &SqsError) {
+    let reason = match error.fault {
+        Fault::InvalidClientTokenId => "The access key is invalid or has expired.",
+        Fault::SignatureDoesNotMatch => "The signature is wrong or outdated.",
+        _ => return,
+    };
+    if let Ok(broker) = state.broker() {
+        broker.problems().refused_tokens().record(reason.to_owned(), "SQS");
+    }
 }
 
 async fn read_body(state: &AppState, head: &Parts, body: Body) -> SqsResult<RequestBody<SqsBody>> {

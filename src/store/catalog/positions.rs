@@ -34,7 +34,8 @@ macro_rules! position_part {
              (c.deliveries).leased AS leased_messages, (c.deliveries).leases AS message_leases, \
                c.batch_end, c.worker_id, c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at) AS lease_acquired_at, \
              coalesce(c.not_before, (c.deliveries).retry_at) AS not_before, \
-               CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count ELSE (c.deliveries).uncharged END AS uncharged_attempts "
+               CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count ELSE (c.deliveries).uncharged END AS uncharged_attempts, \
+             c.not_before > statement_timestamp() AND coalesce(c.attempts, 1) > c.batch_retry_count AS is_postponed "
         )
     };
     (join_cursor) => {
@@ -48,7 +49,7 @@ macro_rules! position_part {
     (unregistered_cursors) => {
         "SELECT partition_id, group_id, committed, total_consumed, NULL::bigint AS handed_out, NULL::timestamptz AS next_due, NULL::bigint AS net_position, \
            NULL::bigint AS leased_messages, NULL::bigint AS message_leases, batch_end, worker_id, lease_expires_at, lease_acquired_at, not_before, \
-           CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END \
+           CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END, false \
          FROM queen.log_consumers WHERE partition_id = p.id AND (SELECT g.mode IS NULL FROM queen.consumer_groups g WHERE g.id = group_id) "
     };
     (has_unregistered, $queue:literal) => {

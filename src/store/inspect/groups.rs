@@ -83,6 +83,10 @@ pub struct GroupTotals {
     pub lag: i64,
     /// The age of the oldest uncompleted message, or 0. On an unordered queue, only the wait of deliverable messages counts.
     pub lag_seconds: i64,
+    /// Like `lag_seconds`, but without the first message of an ordered partition if it is running or postponed.
+    pub waiting_seconds: i64,
+    #[sqlx(json(nullable))]
+    pub oldest_job: Option<OldestJob>,
     /// Whether the group has ever completed a message.
     #[sqlx(rename = "consumed")]
     pub has_consumed: bool,
@@ -93,6 +97,16 @@ pub struct GroupTotals {
     pub registered_at: Option<DateTime<Utc>>,
     /// Whether the group reads only the newest message of each partition.
     pub conflation: bool,
+}
+
+/// The job that has run longest among those that have blocked their partition for a minute, or else among all.
+#[derive(Clone, Debug, serde::Deserialize)]
+pub struct OldestJob {
+    pub partition: String,
+    pub offset: i64,
+    pub seconds: i64,
+    /// Whether another message of its partition has waited for a minute beside it.
+    pub has_backlog: bool,
 }
 
 /// A consumer group's position and lag in one partition.
@@ -152,6 +166,24 @@ macro_rules! cursor_columns {
     };
 }
 
+/// SQL joins for the position `c`. `b.waiting_at` is the time since which a message has waited, and `j` is the oldest
+/// running job, by the time in its lease id. An SQS consumer also hides a message to postpone it, so there a message counts
+/// as running only if its timeout was extended long after the receive.
+macro_rules! oldest_job {
+    () => {
+        " CROSS JOIN LATERAL (SELECT CASE WHEN c.handed_out IS NULL AND (c.is_postponed OR c.lease_expires_at > statement_timestamp()) \
+            THEN queen.waiting_since(c.partition_id, w.first + 1, p.last_offset, 0) ELSE s.created_at END AS waiting_at OFFSET 0) b \
+          LEFT JOIN LATERAL ( \
+            SELECT queen.lease_began(c.worker_id) AS began, w.first AS log_offset \
+            WHERE c.lease_expires_at > statement_timestamp() AND c.handed_out IS NULL AND w.lag > 0 \
+            UNION ALL SELECT * FROM (SELECT queen.lease_began(lease_id), log_offset FROM queen.deliveries \
+              WHERE group_id = c.group_id AND partition_id = c.partition_id AND due_at > statement_timestamp() \
+                AND num_nonnulls(lease_id) = 1 AND log_offset + 0 >= w.first \
+                AND (first_at IS NULL OR started_at > queen.lease_began(lease_id) + interval '1 minute') \
+              ORDER BY 1, 2 LIMIT 1) d WHERE c.message_leases > 0) j ON true "
+    };
+}
+
 /// Selects the [`GroupTotals`] of the queues that match the condition `$queues`.
 macro_rules! totals {
     ($queues:literal) => {
@@ -161,6 +193,10 @@ macro_rules! totals {
                g.is_sqs AND g.max_concurrency > 0 AND NOT EXISTS (SELECT FROM unnest(a.shared_partitions) AS u (id), \
                  LATERAL (SELECT FROM queen.deliveries WHERE group_id = a.group_id AND partition_id = u.id AND due_at BETWEEN statement_timestamp() \
                    AND statement_timestamp() + make_interval(secs => greatest(g.visibility_seconds, 60)) LIMIT 1) d) AS is_put_off, \
+               greatest(floor(extract(epoch FROM statement_timestamp() - a.waiting_at)), 0)::bigint AS waiting_seconds, \
+               (SELECT jsonb_build_object('has_backlog', a.job[1] = 1, 'seconds', greatest(a.job[2], 0), 'partition', name, \
+                  'offset', coalesce(CASE WHEN g.conflation THEN a.job[5] END, a.job[4])) \
+                FROM queen.log_partitions WHERE id BETWEEN a.job[3] AND a.job[3] ORDER BY id DESC LIMIT 1) AS oldest_job, \
                a.leased_backlog, a.lag, a.consumed, \
                (SELECT count(DISTINCT id) FROM (SELECT unnest(a.lease_ids) AS id UNION ALL \
                   SELECT d.lease_id FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
@@ -184,12 +220,17 @@ macro_rules! totals {
                        AND coalesce(c.uncharged_attempts, 0) <= 1), 0)::bigint AS leased_backlog, \
                      array_agg(c.worker_id) FILTER (WHERE c.lease_expires_at > statement_timestamp()) AS lease_ids, \
                      array_agg(c.partition_id) FILTER (WHERE c.message_leases > 0) AS shared_partitions, \
+                     min(b.waiting_at) AS waiting_at, \
+                     max(ARRAY[(b.waiting_at IS NOT NULL AND greatest(b.waiting_at, j.began) < statement_timestamp() - interval '1 minute')::int, \
+                       floor(date_part('epoch', statement_timestamp() - j.began))::bigint, c.partition_id, j.log_offset, c.batch_end]) \
+                       FILTER (WHERE j.began IS NOT NULL) AS job, \
                      sum(w.lag)::bigint AS lag, bool_or(",
             consumed!(),
             " > 0) AS consumed, min(s.created_at) AS oldest_at \
                    FROM ",
             positions_of_queues!($queues),
             position_lag!(),
+            oldest_job!(),
             "GROUP BY c.group_id) a",
             group_of!("a.group_id"),
             "ORDER BY g.name, g.queue_name"

@@ -107,3 +107,18 @@ async fn without_authentication_a_token_is_no_matter() {
     let told = client.get("/auth/me").await.expect(200).json();
     assert_eq!((&told["standalone"], &told["role"]), (&json!(true), &json!("admin")));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pushes_with_an_expired_token_become_a_problem() {
+    let broker = guarded(|_| {}).await;
+    let claims = json!({ "role": "read-write", "exp": super::now() - 3600 });
+    let producer = with_token(&broker, &super::signed(jsonwebtoken::Algorithm::HS256, None, &claims));
+    let operator = with_token(&broker, &token_of("olga", "admin"));
+    for (path, is_listed) in [("/wp-login.php", false), ("/api/v1/push", true)] {
+        for _ in 0..5 {
+            producer.post(path, "{}").await.expect(401);
+        }
+        let report = operator.get("/api/v1/system/doctor").await.expect(200).text;
+        assert_eq!(report.contains("Token has expired"), is_listed, "{report}");
+    }
+}

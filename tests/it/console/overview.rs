@@ -90,7 +90,7 @@ async fn a_lagging_group_is_explained_by_its_own_statistics() {
         (
             "hung",
             4,
-            "the group received no messages and sent no acks. Check whether its handlers are slow or failing, or add consumers. 9 messages pending",
+            "the group received no messages and sent no acks. The oldest running job is at offset 1 of partition p. Check whether the handlers are slow or failing, or add consumers. 9 messages pending",
         ),
         (
             "gaining",

@@ -1,6 +1,7 @@
 //! What is shown is what happened.
 
 mod figures;
+mod job_problems;
 mod label_values;
 mod problems;
 mod watched_queues;

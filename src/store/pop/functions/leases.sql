@@ -70,3 +70,8 @@ BEGIN
     RETURN get_byte(uuid_send(lease_id), 6) & 4 <> 0;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.is_paced_lease TO PUBLIC;
+
+-- Returns the time in a lease id, which comes from the broker's clock. Unlike the stored times, no renewal changes it.
+CREATE OR REPLACE FUNCTION queen.lease_began(lease_id uuid) RETURNS timestamptz LANGUAGE sql IMMUTABLE
+RETURN to_timestamp(('x' || encode(substr(uuid_send(lease_id), 1, 6), 'hex'))::bit(48)::bigint / 1000::float8);
+GRANT EXECUTE ON FUNCTION queen.lease_began TO PUBLIC;

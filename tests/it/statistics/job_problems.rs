@@ -1,0 +1,68 @@
+//! The problems that long, postponed and stuck jobs cause, and those that they must not cause or hide.
+
+use serde_json::{Value, json};
+
+use crate::harness::{Client, Database, Message, Pop, TestBroker};
+
+/// The problems of a queue, as their sorted kinds and severities.
+async fn problems(client: &Client, queue: &str) -> String {
+    let report = client.get("/api/v1/system/doctor").await.expect(200).json();
+    let all = report["findings"].as_array().unwrap().iter().map(|finding| &finding["problem"]);
+    let name = |problem: &Value| format!("{} {}", problem["kind"], problem["severity"]).replace('"', "");
+    let mut names: Vec<String> = all.filter(|problem| problem["queue"] == queue).map(name).collect();
+    names.sort();
+    names.join(", ")
+}
+
+async fn take(client: &Client, queue: &str) -> Message {
+    client.pop(&Pop::queue(queue).group("g").all().batch(1).lease(36_000).wait_ms(20_000)).await.messages.remove(0)
+}
+
+/// Creates a queue whose group has consumed before, with one pending job.
+async fn prepare(client: &Client, queue: &str, options: Value) {
+    client.configure(queue, options).await;
+    client.push_ids(queue, "p", ["done", "job"]).await;
+    client.ack_one("g", take(client, queue).await.item("completed")).await;
+}
+
+/// Makes all leases this many seconds old.
+async fn backdate_leases(db: &Database, seconds: i64) {
+    let began = format!("{:012x}", chrono::Utc::now().timestamp_millis() - seconds * 1000);
+    let sql = format!(
+        "UPDATE queen.deliveries SET lease_id = ('{began}' || substr(lease_id::text, 14))::uuid;
+         UPDATE queen.log_consumers SET worker_id = ('{began}' || substr(worker_id::text, 14))::uuid,
+           handed_at = handed_at - interval '{seconds} s'"
+    );
+    sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&db.pool).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_job_is_a_problem_after_an_hour_or_once_messages_wait_behind_it() {
+    let broker = TestBroker::start().await;
+    for (queue, options) in [("ordered", json!({})), ("limited", json!({ "ordered": false, "maxConcurrency": 1 }))] {
+        prepare(&broker, queue, options).await;
+        take(&broker, queue).await;
+        broker.db.age_queue(queue, 4_000).await;
+        for (seconds, expected) in [(3_700, "long_job warning"), (660, "")] {
+            backdate_leases(&broker.db, seconds).await;
+            assert_eq!(problems(&broker, queue).await, expected, "{queue}");
+        }
+        broker.push_ids(queue, "p", ["behind"]).await;
+        broker.db.age_queue(queue, 70).await;
+        assert_eq!(problems(&broker, queue).await, "long_job warning", "{queue}");
+        let command = format!("regent group g --queue={queue} --retry --running --partition=p --offset=1");
+        assert!(broker.get("/api/v1/system/doctor").await.text.contains(&command));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stuck_job_does_not_hide_dead_workers() {
+    let broker = TestBroker::start().await;
+    prepare(&broker, "q", json!({ "ordered": false })).await;
+    for _ in 0..5 {
+        broker.ack_one("g", take(&broker, "q").await.item("retry")).await;
+    }
+    broker.push_ids("q", "p", ["waiting"]).await;
+    broker.db.age_queue("q", 600).await;
+    assert_eq!(problems(&broker, "q").await, "group_lagging critical, stuck_messages warning");
+}
