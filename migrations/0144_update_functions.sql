@@ -3,6 +3,9 @@ DROP FUNCTION queen.ack_message(text, text, text, text, text, bigint, boolean);
 DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint, boolean);
 DROP FUNCTION queen.take_messages(int, int, bigint[], uuid, uuid[], float8[], int[], int[], int[], boolean[]);
 
+ALTER TABLE queen.log_consumers ADD COLUMN excused_attempts integer;
+ALTER TABLE queen.deliveries ADD COLUMN excused_attempts integer;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/ack/functions/last_errors.sql
@@ -534,6 +537,33 @@ RETURNS int LANGUAGE sql STABLE AS $$
 $$;
 GRANT EXECUTE ON FUNCTION queen.due_class TO PUBLIC;
 
+-- src/store/unordered/functions/cursors.sql
+CREATE OR REPLACE FUNCTION queen.excused_attempts(stored int, uncharged int, lease_id uuid, started_at timestamptz, due_at timestamptz)
+RETURNS int LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN lease_id IS NULL AND due_at > started_at THEN uncharged ELSE stored END
+$$;
+GRANT EXECUTE ON FUNCTION queen.excused_attempts TO PUBLIC;
+
+-- src/store/unordered/functions/cursors.sql
+CREATE OR REPLACE FUNCTION queen.count_deliveries(partition bigint, reader int, committed bigint, handed_out bigint, next_due timestamptz,
+    OUT unfinished bigint, OUT leased bigint, OUT leases bigint, OUT retry_at timestamptz, OUT uncharged int)
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    -- Behind a message that is held for long, the index by offset can have millions of dead entries. The index by time has only
+    -- those of one lease duration.
+    SELECT count(*), count(*) FILTER (WHERE lease_id IS NOT NULL AND due_at > statement_timestamp()),
+           count(DISTINCT lease_id) FILTER (WHERE due_at > statement_timestamp()),
+           min(due_at) FILTER (WHERE lease_id IS NULL AND due_at > statement_timestamp()),
+           max(receives - failures - coalesce(queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at), 0))
+    INTO unfinished, leased, leases, retry_at, uncharged
+    FROM (SELECT * FROM queen.deliveries WHERE handed_out - committed <= 200000
+              AND partition_id = partition AND group_id = reader AND log_offset > committed
+          UNION ALL
+          SELECT * FROM queen.deliveries WHERE handed_out - committed > 200000
+              AND partition_id = partition AND group_id = reader AND due_at >= next_due AND log_offset + 0 > committed) d;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.count_deliveries TO PUBLIC;
+
 -- src/store/unordered/functions/due.sql
 CREATE OR REPLACE FUNCTION queen.end_due_scan(partition bigint, reader int, visit record, scan record, is_idle boolean, INOUT due timestamptz,
     OUT address tid, OUT classes int[])
@@ -959,6 +989,11 @@ BEGIN
                                              wanted, shares, is_empty)
             LOOP
                 last := first;
+                wait := NULL;
+                IF attempt >= 5 THEN
+                    wait := (SELECT excused_attempts FROM queen.deliveries
+                             WHERE partition_id = partition AND group_id = reader AND log_offset = first LIMIT 1);
+                END IF;
                 RETURN NEXT;
                 CONTINUE WHEN kind = 'exhausted';
                 wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
@@ -1118,6 +1153,7 @@ BEGIN
         END IF;
         attempt := least(delivery.receives + 1, 2e9);
         UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+            excused_attempts = queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at),
             receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery())
         WHERE ctid = delivery.address;
         wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;

@@ -308,6 +308,7 @@ mod tests {
                 last: Offset(0),
                 lease_id: LeaseId(Uuid::nil()),
                 attempt,
+                excused_attempts: 0,
                 is_suspect: false,
                 segments: Default::default(),
             },

@@ -407,6 +407,7 @@ mod tests {
             last: Offset(0),
             lease_id: crate::ids::LeaseId(uuid::Uuid::nil()),
             attempt: 1,
+            excused_attempts: 0,
             is_suspect: false,
             segments: Default::default(),
         };

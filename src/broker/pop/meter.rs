@@ -149,7 +149,7 @@ impl PopMeter {
     }
 }
 
-/// Whether the cursor has stayed in place for more deliveries than `retryLimit` explains, however they ended. The last
+/// Whether the cursor has stayed in place for more deliveries than `retryLimit` explains, not counting postponements. The last
 /// deliveries that `maxDeliveries` allows are exempt, because the broker is about to move the cursor itself.
 fn is_stuck(claimed: &Claimed, options: &QueueOptions) -> bool {
     // On an ordered queue, a message may also have been delivered once behind another that failed.
@@ -157,7 +157,8 @@ fn is_stuck(claimed: &Claimed, options: &QueueOptions) -> bool {
         .retry_limit
         .saturating_add(2 + i32::from(options.ordered))
         .clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES);
-    claimed.attempt >= first_unexplained && !(claimed.is_suspect && claimed.attempt <= options.max_deliveries)
+    claimed.attempt - claimed.excused_attempts >= first_unexplained
+        && !(claimed.is_suspect && claimed.attempt <= options.max_deliveries)
 }
 
 /// Adds a finished pop to the per-queue statistics.

@@ -95,6 +95,7 @@ impl<'a> HandOvers<'a> {
                 last,
                 lease_id,
                 attempt: attempts[nth].1,
+                excused_attempts: 0,
                 is_suspect: false,
                 segments: Default::default(),
             };

@@ -34,8 +34,9 @@ macro_rules! position_part {
              (c.deliveries).leased AS leased_messages, (c.deliveries).leases AS message_leases, \
                c.batch_end, c.worker_id, c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at) AS lease_acquired_at, \
              coalesce(c.not_before, (c.deliveries).retry_at) AS not_before, \
-               CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count ELSE (c.deliveries).uncharged END AS uncharged_attempts, \
-             c.not_before > statement_timestamp() AND coalesce(c.attempts, 1) > c.batch_retry_count AS is_postponed "
+               CASE WHEN c.attempt_start > c.committed AND c.not_before IS NULL \
+                 THEN c.attempts - c.batch_retry_count - coalesce(c.excused_attempts, 0) ELSE (c.deliveries).uncharged END AS uncharged_attempts, \
+             c.not_before > statement_timestamp() AND coalesce(c.attempts, 1) > c.batch_retry_count + coalesce(c.excused_attempts, 0) AS is_postponed "
         )
     };
     (join_cursor) => {

@@ -21,7 +21,7 @@ use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{PositionalRow, compact, positional_row, variant};
 
 /// A partition counts as stuck once the same message has been delivered this often. Deliveries that ended with a
-/// `failed` ack are not counted, because `retryLimit` covers them.
+/// `failed` ack are not counted, because `retryLimit` covers them, and neither are those before a delay.
 pub const STUCK_DELIVERIES: i32 = 5;
 
 /// What one pop asks to lease. Several of these requests are served by one statement.
@@ -69,6 +69,8 @@ pub struct Claimed {
     pub lease_id: LeaseId,
     /// The `deliveryAttempt` of all of these messages.
     pub attempt: i32,
+    /// The earlier attempts that do not count towards [`STUCK_DELIVERIES`], because the message was postponed after them.
+    pub excused_attempts: i32,
     /// Whether the lease holds a single message that keeps failing or has almost reached `maxDeliveries`. It is
     /// delivered alone, so that if this delivery fails too, no other message can be the cause.
     pub is_suspect: bool,
@@ -246,6 +248,7 @@ positional_row! {
         /// Whether the pop had taken nothing before it reached this partition.
         is_first: bool,
         exhausted_lease: Option<Uuid>,
+        excused_attempts: Option<i32>,
     }
 }
 
@@ -263,8 +266,19 @@ impl CandidateRow {
         };
         if let Some(last) = self.last.map(Offset) {
             let attempt = self.attempt.unwrap_or(1);
-            let is_suspect = expiry.is_suspect;
-            let claimed = Claimed { partition, name, committed, first, last, lease_id, attempt, is_suspect, segments };
+            let (is_suspect, excused_attempts) = (expiry.is_suspect, expiry.excused_attempts.unwrap_or(0));
+            let claimed = Claimed {
+                partition,
+                name,
+                committed,
+                first,
+                last,
+                lease_id,
+                attempt,
+                excused_attempts,
+                is_suspect,
+                segments,
+            };
             ClaimOutcome::Claimed(claimed, end > last)
         } else if let Some(lease) = expiry.exhausted_lease.filter(|_| self.locked) {
             // Report that the message has reached `maxDeliveries` only if this statement got the cursor's row lock.

@@ -51,6 +51,7 @@ impl FirstClaimRow {
             last: Offset(self.last?),
             lease_id: LeaseId(self.worker_id?),
             attempt: 1,
+            excused_attempts: 0,
             is_suspect: false,
             segments,
         };

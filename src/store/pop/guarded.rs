@@ -86,6 +86,7 @@ impl Store {
                 last,
                 lease_id,
                 attempt: row.attempts,
+                excused_attempts: 0,
                 is_suspect: false,
                 segments,
             };

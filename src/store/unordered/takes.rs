@@ -331,6 +331,10 @@ fn add_range(
                 last,
                 lease_id,
                 attempt,
+                excused_attempts: row
+                    .wait
+                    .filter(|_| attempt > 1 && times == ReceiveTimes::default())
+                    .map_or(0, |excused| excused as i32),
                 is_suspect: row.kind == "alone",
                 segments,
             },

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Client, Database, Message, Pop, TestBroker};
+use crate::harness::{BrokerProcess, Client, Database, Message, Pop, TestBroker};
 
 /// The problems of a queue, as their sorted kinds and severities.
 async fn problems(client: &Client, queue: &str) -> String {
@@ -65,4 +65,39 @@ async fn a_stuck_job_does_not_hide_dead_workers() {
     broker.push_ids("q", "p", ["waiting"]).await;
     broker.db.age_queue("q", 600).await;
     assert_eq!(problems(&broker, "q").await, "group_lagging critical, stuck_messages warning");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_postpones_itself_is_not_stuck() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    let retry = async |held: Message, delay_ms: i64| {
+        let mut item = held.item("retry");
+        item["delayMs"] = json!(delay_ms);
+        assert!(client.ack_one("g", item).await.success);
+    };
+    for queue in ["ordered", "unordered"] {
+        prepare(&client, queue, json!({ "ordered": queue == "ordered" })).await;
+        for delay_ms in [1, 1, 1, 1, 1, 1, 0] {
+            retry(take(&client, queue).await, delay_ms).await;
+        }
+        let held = take(&client, queue).await;
+        assert_eq!((held.delivery_attempt, problems(&client, queue).await.as_str()), (8, ""));
+        retry(held, 3_600_000).await;
+        db.age_queue(queue, 600).await;
+        assert_eq!(problems(&client, queue).await, "");
+    }
+    assert_eq!(client.metric("regent_pop_stuck_deliveries_total").await, 0.0);
+
+    client.push_ids("ordered", "p", ["behind"]).await;
+    db.age_queue("ordered", 600).await;
+    assert_eq!(problems(&client, "ordered").await, "group_lagging critical");
+    // The next message does not inherit the excuse.
+    client.post("/api/v1/consumer-groups/g/queues/ordered/jobs/retry", r#"{"all": true}"#).await.expect(200);
+    client.ack_one("g", take(&client, "ordered").await.item("completed")).await;
+    for _ in 0..5 {
+        retry(take(&client, "ordered").await, 0).await;
+    }
+    assert_eq!(problems(&client, "ordered").await, "stuck_messages critical");
 }

@@ -29,7 +29,7 @@ WITH candidates AS MATERIALIZED (
 \endif
     coalesce(head.held_until, delays.next_visible_at) AS again_at,
 \if :counted
-    suspect.is_blocked,
+    suspect.is_blocked, CASE WHEN cursor.attempt_start = head.first THEN cursor.excused_attempts END AS excused_attempts,
     -- An earlier partition without a cursor also goes first. A follow-up statement leases it.
     asked.takes_suspect
       AND count(*) FILTER (WHERE locked.address IS NOT NULL OR cursor.ctid IS NULL) OVER before = 0 AS is_first,
@@ -93,10 +93,14 @@ WITH candidates AS MATERIALIZED (
 \if :counted
       -- An `autoAck` pop that left its lease behind has delivered nothing.
       CASE WHEN queen.is_auto_ack_lease(worker_id) THEN attempts ELSE attempts + 1 END AS next_attempt,
+      -- The deliveries before a delay do not make a message stuck, because the application has asked for the next one.
+      CASE WHEN not_before IS NOT NULL AND attempts > batch_retry_count THEN attempts - batch_retry_count
+        ELSE excused_attempts END AS excused_attempts,
       worker_id, batch_end, expired_ends, batch_retry_count, last_error,
 \else
       attempts + 1 AS next_attempt,
-      worker_id IS NOT NULL OR expired_ends IS NOT NULL
+      worker_id IS NOT NULL OR expired_ends IS NOT NULL OR excused_attempts IS NOT NULL
+        OR not_before IS NOT NULL AND (attempts > batch_retry_count) IS TRUE
         OR attempts IS NOT NULL AND queen.is_paced_lease(asked.worker_id) AS needs_counting,
 \endif
       CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at
@@ -229,12 +233,12 @@ claimed AS (
 \endif
     attempts = candidate.attempt, attempt_start = candidate.first, attempt_end = candidate.last
 \if :counted
-    , expired_ends = candidate.ends || candidate.marks
+    , excused_attempts = candidate.excused_attempts, expired_ends = candidate.ends || candidate.marks
 \endif
   FROM candidates candidate WHERE cursor.ctid = candidate.address AND candidate.last IS NOT NULL)
 SELECT ord, name, last_offset, committed, first, last, attempt, address IS NOT NULL AS locked,
   date_part('epoch', again_at - clock_timestamp()) AS wait_seconds
 \if :counted
-  , expiries, is_suspect, is_blocked, is_first, exhausted_lease
+  , expiries, is_suspect, is_blocked, is_first, exhausted_lease, excused_attempts
 \endif
 FROM candidates

@@ -36,6 +36,6 @@ FROM (
 -- Lease only if the cursor has no row lock, lease or retry delay, and its next message is stored.
 WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL AND c.handed_out IS NULL
   AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start
-  -- Only `claim.sql` can decide whether a message must be delivered alone.
-  AND c.expired_ends IS NULL AND (c.attempts IS NULL OR NOT queen.is_paced_lease(u.worker_id))
+  -- Only `claim.sql` can decide whether a message must be delivered alone, and which attempts are excused.
+  AND c.expired_ends IS NULL AND c.excused_attempts IS NULL AND (c.attempts IS NULL OR NOT queen.is_paced_lease(u.worker_id))
 RETURNING u.ord, c.ctid::text, p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end AS has_more

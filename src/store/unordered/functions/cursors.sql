@@ -9,6 +9,14 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.finished_to TO PUBLIC;
 
+-- Returns how many of a delivery's `uncharged` attempts do not make it stuck. During a delay that is all of them, because the
+-- application has asked for the next one. The next lease stores that number.
+CREATE OR REPLACE FUNCTION queen.excused_attempts(stored int, uncharged int, lease_id uuid, started_at timestamptz, due_at timestamptz)
+RETURNS int LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN lease_id IS NULL AND due_at > started_at THEN uncharged ELSE stored END
+$$;
+GRANT EXECUTE ON FUNCTION queen.excused_attempts TO PUBLIC;
+
 -- Counts a group's unfinished and leased messages in an unordered partition.
 CREATE OR REPLACE FUNCTION queen.count_deliveries(partition bigint, reader int, committed bigint, handed_out bigint, next_due timestamptz,
     OUT unfinished bigint, OUT leased bigint, OUT leases bigint, OUT retry_at timestamptz, OUT uncharged int)
@@ -18,7 +26,8 @@ BEGIN
     -- those of one lease duration.
     SELECT count(*), count(*) FILTER (WHERE lease_id IS NOT NULL AND due_at > statement_timestamp()),
            count(DISTINCT lease_id) FILTER (WHERE due_at > statement_timestamp()),
-           min(due_at) FILTER (WHERE lease_id IS NULL AND due_at > statement_timestamp()), max(receives - failures)
+           min(due_at) FILTER (WHERE lease_id IS NULL AND due_at > statement_timestamp()),
+           max(receives - failures - coalesce(queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at), 0))
     INTO unfinished, leased, leases, retry_at, uncharged
     FROM (SELECT * FROM queen.deliveries WHERE handed_out - committed <= 200000
               AND partition_id = partition AND group_id = reader AND log_offset > committed

@@ -8,6 +8,7 @@
 --
 -- Each result row has one of these kinds:
 --   leased, alone   Pop number `pop` has leased the offsets from `first` to `last`. After `alone`, it must take nothing else.
+--                   For a redelivery that could count as stuck, `wait` holds its excused attempts.
 --   exhausted       `reaper` has leased a message.
 --   visited         At least `last` more messages can be delivered now, and others perhaps after `wait` seconds.
 --   blocked         A message of the partition waits until the group's current last delivery has ended.
@@ -99,6 +100,11 @@ BEGIN
                                              wanted, shares, is_empty)
             LOOP
                 last := first;
+                wait := NULL;
+                IF attempt >= 5 THEN
+                    wait := (SELECT excused_attempts FROM queen.deliveries
+                             WHERE partition_id = partition AND group_id = reader AND log_offset = first LIMIT 1);
+                END IF;
                 RETURN NEXT;
                 CONTINUE WHEN kind = 'exhausted';
                 wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
@@ -275,6 +281,7 @@ BEGIN
         END IF;
         attempt := least(delivery.receives + 1, 2e9);
         UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+            excused_attempts = queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at),
             receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery())
         WHERE ctid = delivery.address;
         wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;
