@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from bench import TIMEOUT, admin, equal, on_both_kinds, raises, result, trial, until
 from gateway import respond, unavailable
-from regent_client import DeadLetter, RequestError, TransactionError, UnavailableError
+from regent_client import DeadLetter, RegentError, RequestError, TransactionError, UnavailableError
 from regent_client.testing import capture_pushes, make_async_job, make_job
 
 
@@ -134,6 +134,61 @@ def an_ack_in_a_batch_overtakes_no_other(t):
     t.queue = forwarded
     t.drain()
     equal(t.seen, names)
+
+
+@trial
+def an_ack_in_a_batch_completes_no_job_that_rolled_back(t):
+    async def in_transaction(job, commit, _shared):
+        async with t.transaction(commit) as connection:
+            await result(job.ack(connection))
+            await result(t.blocking or asyncio.sleep(0.1))
+
+    async def in_savepoint(job, commit, shared):
+        await result(shared.execute("SAVEPOINT job"))
+        await result(job.ack(shared))
+        await result(shared.execute("RELEASE job" if commit else "ROLLBACK TO job"))
+
+    async def run(job, shared):
+        commit = job.id not in shaky
+        shaky.discard(job.id)
+        with contextlib.suppress(TransactionError):
+            await (in_savepoint if job.partition == "c" else in_transaction)(job, commit, shared)
+            t.seen.extend([job.id] * commit)
+
+    async def handle(jobs):
+        async with t.transaction() as shared:
+            runs = [run(job, shared) for job in jobs]
+            for one in [asyncio.gather(*runs)] if jobs[0].partition == "b" and not t.blocking else runs:
+                await one
+
+    shaky = {"a2", "b2", "c2"}
+    for partition in "abc":
+        t.seen.clear()
+        t.push(*(names := [f"{partition}{n}" for n in range(5)]))
+        t.complete(handle, size=5, retry_delays=[], lease_seconds=6)
+        equal((sorted(t.seen), t.dead()), (names, {}))
+
+
+@trial
+def an_ack_in_a_batch_completes_no_job_whose_push_failed(t):
+    forwarded = t.regent.queue(f"{t.name}.next")
+
+    async def handle(jobs):
+        # A thread pool also goes on after an error, and raises it at the end.
+        errors = []
+        for job in jobs:
+            try:
+                await result(job.ack_and_push(forwarded.message(1, id=job.id, headers={"queen-x": "y"} if job.id == "a2" else None)))
+            except RegentError as error:
+                errors += [error] * (getattr(error, "reason", "") != "duplicate")
+        if errors:
+            raise errors[0]
+
+    t.declare(retry_limit=1)
+    t.call(forwarded.push(1, id="a0"))
+    t.push("a0", "a1", "a2", "a3")
+    t.complete(handle, size=4, retry_delays=[])
+    equal(list(t.dead()), ["a2"])
 
 
 @on_both_kinds

@@ -2,7 +2,8 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import Any, Generic, Literal
+from time import monotonic
+from typing import Any, Generic, Literal, NoReturn
 
 from . import _sql
 from ._api import Api, Steps, read_object
@@ -11,12 +12,18 @@ from ._json import Json, encode
 from ._message import ORIGINAL_ID, Message, T, timers
 
 TURN_SECONDS = 0.01
+# The wait for the previous job's commit is bounded, because PostgreSQL would not see a deadlock in it.
+COMMIT_SECONDS = 5
+OUT_OF_TURN = "that would complete an earlier job of its partition, which failed, rolled back or is not acknowledged"
 
 
 class BaseJob(Generic[T]):
     # How the handler has acknowledged the job by itself. Only the broker knows whether an ack from SQL has committed.
     _own_ack: Literal["none", "sql", "sent", "done"] = "none"
     _ack_call: Literal["running", "returned"] | None = None
+    # In an ordered batch, the id of the SQL transaction that acknowledged the job.
+    _transaction: str | None = None
+    _pushed_a_duplicate = False
     # Why the worker has reported the job without waiting for its handler.
     _given_up: str | None = None
     # The neighbours from the same ordered partition in a batch.
@@ -59,14 +66,33 @@ class BaseJob(Generic[T]):
         while previous and previous._ack_call == "running" and not self._given_up:
             has_waited = True
             yield TURN_SECONDS
-        # A handler may go on after it has seen `ack_and_push` fail, as with a duplicate.
-        is_in_turn = not previous or previous._ack_call == "returned" or (previous._own_ack == "sent" and not has_waited)
+        # A handler may go on after it has seen that the message of `ack_and_push` already exists.
+        is_in_turn = not previous or previous._ack_call == "returned" or (previous._pushed_a_duplicate and not has_waited)
         if self._given_up or self._follows_failure or not is_in_turn:
-            reason = self._given_up or "that would complete an earlier job of its partition, which failed or is not acknowledged"
-            error = TransactionError(f"job {self.id} cannot be acknowledged: {reason}", "ack_rejected")
-            self.fail(error)
-            raise error
+            self._refuse_ack()
         self._own_ack = how
+
+    def _refuse_ack(self) -> NoReturn:
+        error = TransactionError(f"job {self.id} cannot be acknowledged: {self._given_up or OUT_OF_TURN}", "ack_rejected")
+        self.fail(error)
+        raise error
+
+    def _sql_ack(self) -> _sql.Statement:
+        previous = self._previous
+        if not ((previous or self._next) and "offset" in self._delivery):
+            return _sql.ack(self._delivery)
+        delivery, transaction = (previous._delivery, previous._transaction) if previous else (None, None)
+        return _sql.ack_after(self._delivery, delivery, transaction, is_last=not self._next)
+
+    def _await_commit(self, since: float) -> Steps[None]:
+        yield TURN_SECONDS
+        if self._given_up or monotonic() > since + COMMIT_SECONDS:
+            self._refuse_ack()
+
+    def _end_sql_ack(self, statement: _sql.Statement, transaction: str | None) -> None:
+        if statement.has_result and transaction is None:
+            self._refuse_ack()
+        self._transaction = transaction
 
     @contextmanager
     def _acknowledging(self) -> Iterator[None]:
@@ -86,6 +112,7 @@ class BaseJob(Generic[T]):
         yield from self._begin_ack("sent")
         result = yield from api.send("POST", "/api/v1/transaction", body, read_object("success"), "work")
         if not result["success"]:
+            self._pushed_a_duplicate = result["reason"] == "duplicate"
             raise TransactionError(result["error"], result["reason"])
         self._own_ack = "done"
 
@@ -103,7 +130,10 @@ class Job(BaseJob[T]):
         """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
         with self._acknowledging():
             self._run(self._begin_ack("sql"))
-            _sql.ack(self._delivery).run(connection)
+            statement, since = self._sql_ack(), monotonic()
+            while (result := statement.run(connection)) == _sql.UNDECIDED:
+                self._run(self._await_commit(since))
+            self._end_sql_ack(statement, result)
 
     def ack_and_push(self, *messages: Message[Any]) -> None:
         """Completes the job and pushes the messages, all in one commit."""
@@ -122,7 +152,10 @@ class AsyncJob(BaseJob[T]):
         """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
         with self._acknowledging():
             await self._run(self._begin_ack("sql"))
-            await _sql.ack(self._delivery).run_async(connection)
+            statement, since = self._sql_ack(), monotonic()
+            while (result := await statement.run_async(connection)) == _sql.UNDECIDED:
+                await self._run(self._await_commit(since))
+            self._end_sql_ack(statement, result)
 
     async def ack_and_push(self, *messages: Message[Any]) -> None:
         """Completes the job and pushes the messages, all in one commit."""

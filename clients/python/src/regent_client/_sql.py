@@ -2,10 +2,23 @@
 
 import importlib
 import inspect
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ._json import Json, encode
 from ._message import Message, PushResult
+
+UNDECIDED = "undecided"
+# The setting lists this transaction's latest ack of each partition. Unlike a transaction id, it also rolls back with a savepoint.
+ACK_AFTER = f"""CASE
+    WHEN m->>3 IS NULL OR strpos(current_setting('regent_client.acks', true), m->>4) > 0
+        OR pg_xact_status(CAST(m->>3 AS xid8)) = 'committed'
+    THEN (ARRAY[
+        CAST(pg_current_xact_id() AS text),
+        CAST(queen.ack_offset(m->>0, m->>1, CAST(m->>2 AS bigint)) AS text),
+        set_config('regent_client.acks', concat(replace(current_setting('regent_client.acks', true), m->>4, ''), m->>5), true)])[1]
+    WHEN CAST(m->>3 AS xid8) <> pg_current_xact_id() AND pg_xact_status(CAST(m->>3 AS xid8)) <> 'aborted' THEN '{UNDECIDED}'
+END"""
 
 
 class Statement(NamedTuple):
@@ -13,20 +26,31 @@ class Statement(NamedTuple):
 
     call: str
     rows: str
+    has_result: bool = False
 
-    def run(self, connection: Any) -> None:
+    def run(self, connection: Any) -> Any:
         if _is_async(connection):
             raise TypeError(f"{type(connection).__name__} is an asyncio connection, so use it with AsyncRegent")
-        if hasattr(connection, "cursor"):
-            with connection.cursor() as cursor:
-                cursor.execute(*self._arguments(cursor))
-        else:
-            connection.execute(*self._arguments(connection))
+        if not hasattr(connection, "cursor"):
+            return _value(self._fetch(connection.execute(*self._arguments(connection))))
+        with connection.cursor() as cursor:
+            cursor.execute(*self._arguments(cursor))
+            return _value(self._fetch(cursor))
 
-    async def run_async(self, connection: Any) -> None:
+    async def run_async(self, connection: Any) -> Any:
         if not _is_async(connection):
             raise TypeError(f"{type(connection).__name__} is a blocking connection, so use it with Regent")
-        await connection.execute(*self._arguments(connection))
+        if self.has_result and _comes_from("asyncpg", connection):
+            return await connection.fetchval(*self._arguments(connection))
+        row = self._fetch(await connection.execute(*self._arguments(connection)))
+        return _value(await row if inspect.isawaitable(row) else row)
+
+    def _fetch(self, cursor: Any) -> Any:
+        if not self.has_result:
+            return [None]
+        if _comes_from("psycopg", cursor):
+            cursor.row_factory = importlib.import_module("psycopg.rows").tuple_row
+        return cursor.fetchone()
 
     def _arguments(self, connection: Any) -> tuple[object, object]:
         text = f"SELECT {self.call} FROM jsonb_array_elements(CAST(CAST(%s AS text) AS jsonb)) m"
@@ -60,6 +84,19 @@ def ack(delivery: Json) -> Statement:
     # During a rolling upgrade, a broker of 0.5.0 may have delivered the job.
     row = [delivery["leaseId"], delivery["transactionId"], delivery["partitionId"]]
     return Statement("queen.ack(m->>0, m->>1, partition_id => m->>2)", encode([row]))
+
+
+def ack_after(delivery: Json, previous: Json | None, transaction: str | None, is_last: bool) -> Statement:
+    """Acknowledges a job of an ordered batch, provided that the ack of the previous job, which ran in `transaction`, stands.
+
+    The result is the id of the current transaction, None if that ack has rolled back, or `UNDECIDED` while its transaction is open.
+    """
+    marks = [f"<{one['partitionId']} {one['offset']}>" if one else "" for one in (previous, None if is_last else delivery)]
+    return Statement(ACK_AFTER, encode([[delivery["leaseId"], delivery["partitionId"], delivery["offset"], transaction, *marks]]), True)
+
+
+def _value(row: Any) -> Any:
+    return next(iter(row.values() if isinstance(row, Mapping) else row))
 
 
 def _comes_from(package: str, connection: object) -> bool:
