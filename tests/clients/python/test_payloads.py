@@ -1,10 +1,12 @@
 """A payload arrives as it was pushed, or is refused."""
 
 import enum
+import itertools
 import json
 import math
 import unittest
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -81,6 +83,38 @@ class Payloads(unittest.TestCase):
         ):
             with self.subTest(value):
                 self.assertRaisesRegex(ValueError, reason, self.received, value)
+
+    def test_a_dataclass_may_convert_its_own_fields(self):
+        @dataclass
+        class Order:
+            lines: list[Line]
+
+            def __post_init__(self):
+                self.lines = [Line(**line) for line in self.lines]
+
+        self.assertEqual(self.received(Order([{"size": "large"}])).lines, [Line("large")])
+
+    def test_a_nested_dataclass_never_becomes_another(self):
+        returned, gift = make_dataclass("Returned", [("size", Size)]), make_dataclass("Gift", [("note", str)], bases=(Line,))
+        event = make_dataclass("Event", [("lines", list[Line | returned]), ("untyped", Any, None)])
+        for line in (returned(Size.LARGE), gift(Size.LARGE, "for Ann")):
+            self.assertRaisesRegex(ValueError, f"{type(line).__name__} would arrive as a Line", self.received, event([line]))
+        self.assertEqual(self.received(event([Line(Size.LARGE)], Line(Size.LARGE))), event([Line(Size.LARGE)], {"size": "large"}))
+
+    def test_a_computed_field_may_change(self):
+        clock = itertools.count()
+
+        class Aging(BaseModel):
+            @pydantic.computed_field
+            def age(self) -> int:
+                return next(clock)
+
+        self.assertEqual(self.received(Aging()), Aging())
+
+    def test_the_check_does_not_use_up_an_iterable(self):
+        value = model(Iterable[int], [1, 2])
+        message = Regent("http://127.0.0.1").queue("q", type(value)).message(value)
+        self.assertEqual(encode(message.item["payload"]), '{"value":[1,2]}')
 
     def test_a_dataclass_ignores_new_fields(self):
         self.assertEqual(parse(Cart, {"lines": {"1": [{"size": "large", "new": 1}]}, "new": 1}), Cart({1: (Line(Size.LARGE),)}))

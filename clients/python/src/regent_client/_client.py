@@ -11,7 +11,7 @@ from ._api import Api, Steps, read_any, read_object
 from ._json import encode
 from ._log import log
 from ._message import Message, MessageOptions, PushResult, T, milliseconds, timer
-from ._payload import check_round_trip
+from ._payload import checked
 from ._pushes import send_timers
 
 
@@ -71,18 +71,17 @@ class BaseQueue(Generic[T]):
         """Prepares a message for `push_many` or `job.ack_and_push`."""
         if isinstance(data, Message):
             raise TypeError("pass a prepared message to push_many, or its payload to push")
-        self._check(data)
         if self._client._message_headers:
             options["headers"] = {**(self._client._message_headers() or {}), **(options.get("headers") or {})}
-        message = Message(self.name, data, **options)
+        message = Message(self.name, self._checked(data), **options)
         if self._client._capture is not None:
             message._capture = self._client._record
         return message
 
-    def _check(self, data: T) -> None:
+    def _checked(self, data: T) -> Any:
         # Without a payload type, a model may be meant only for readers in other languages.
-        if self._payload is not None:
-            check_round_trip(data)
+        sent = data if self._payload is None else checked(data)
+        return sent if self._client._capture is None else data
 
     def _messages(self, messages: Iterable[T | Message[T]]) -> list[Message[T]]:
         is_model = hasattr(messages, "model_dump") and not hasattr(messages, "root")
@@ -111,8 +110,7 @@ class BaseQueue(Generic[T]):
     def _schedule(
         self, name: str, cron: str, data: T, *, time_zone: str = "UTC", partition: str = "Default", headers: Mapping[str, str] | None = None
     ) -> Steps[None]:
-        self._check(data)
-        operation = timer(Message(self.name, data, id=name, partition=partition, headers=headers).item)
+        operation = timer(Message(self.name, self._checked(data), id=name, partition=partition, headers=headers).item)
         if self._client._capture is None:
             yield from send_timers(self._client._api, [{**operation, "timerKey": name, "repeat": {"cron": cron, "timeZone": time_zone}}])
 

@@ -22,18 +22,41 @@ def parse(kind: Any, data: Any) -> Any:
     return _build(kind, data)
 
 
-def check_round_trip(value: Any) -> None:
-    """Refuses a Pydantic object whose serializers and validators would give a worker other values."""
+def checked(value: Any) -> Any:
+    """Returns what to send, or refuses a payload that a worker would receive with other values or classes."""
     if not hasattr(value, "__pydantic_serializer__"):
-        return
+        if _is_dataclass(type(value)):
+            _check_classes(type(value), value)
+        return value
     sent, name, dump = encode(value), type(value).__name__, value.__pydantic_serializer__.to_python
     try:
         received = parse(type(value), json.loads(sent))
     except ValueError as error:
         raise ValueError(f"a worker could not read this {name} from its JSON: {error}") from error
-    # The JSON of equal sets can differ.
-    if encode(received) != sent and dump(received) != dump(value):
+    # The JSON of equal sets can differ, and so can computed fields.
+    if encode(received) != sent and dump(received, round_trip=True) != dump(value, round_trip=True):
         raise ValueError(f"this {name} would arrive with other values; check its aliases, serializers and validators")
+    # A field of the type Iterable can be read only once.
+    return json.loads(sent)
+
+
+def _check_classes(kind: Any, value: Any) -> None:
+    """JSON does not name a class, so a subclass or a similar member of a union would silently turn into another dataclass."""
+    if not _is_dataclass(type(value)):
+        if isinstance(value, dict | list | tuple):
+            items = list(value) if isinstance(value, tuple) else value
+            _map_items(_narrow(kind, items), items, _check_classes)
+        return
+    fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    kind = _narrow(kind, fields)
+    if not _is_dataclass(kind):
+        return
+    if (get_origin(kind) or kind) is not type(value):
+        remedy = "annotate its field with a union of classes that differ in a field's name or Literal value"
+        raise ValueError(f"this {type(value).__name__} would arrive as a {kind.__name__}; {remedy}")
+    hints = _declaration(get_origin(kind) or kind)[0]
+    for name, inner in fields.items():
+        _check_classes(hints.get(name), inner)
 
 
 def _is_model(kind: Any) -> bool:
@@ -64,7 +87,12 @@ def _build_dataclass(kind: Any, data: Json) -> Any:
     """Ignores unknown fields, which a newer producer may have added."""
     hints, parameters = _declaration(kind)
     values = {name: value if value is None else _build(hints.get(name), value) for name, value in data.items()}
-    built = kind(**{name: value for name, value in values.items() if parameters is None or name in parameters})
+    names = [name for name in data if parameters is None or name in parameters]
+    try:
+        built = kind(**{name: values[name] for name in names})
+    except (TypeError, AttributeError):
+        # The class may convert its fields from JSON values by itself, as in `__post_init__`.
+        built = kind(**{name: data[name] for name in names})
     for field in dataclasses.fields(kind):
         if not field.init and field.name in values:
             object.__setattr__(built, field.name, values[field.name])
