@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import contextvars
 import json
 import os
 import socket
@@ -53,6 +54,29 @@ def a_worker_outlasts_its_token_function(t):
     t.push("a1", "a2")
     t.complete(handle)
     equal(t.seen, ["a1", "a2"])
+
+
+@trial
+def the_token_function_sees_the_context_of_the_worker(t):
+    token = contextvars.ContextVar("token", default="of another tenant")
+
+    def work():
+        token.set(os.environ["REGENT_TOKEN"])
+        return t.queue.work(t.handler(t.note), until_empty=True, stop=t.stop)
+
+    t.connect(token=token.get)
+    t.push("a")
+    t.start(work).result(TIMEOUT)
+    equal(t.seen, ["a"])
+
+
+@trial
+def draining_leaves_a_broker_that_hangs(t):
+    silent = t.cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+    t.connect([f"http://127.0.0.1:{silent.getsockname()[1]}", os.environ["REGENT_URL"]], timeout=10)
+    t.push("a")
+    t.drain()
+    equal(t.seen, ["a"])
 
 
 @trial

@@ -1,6 +1,10 @@
 import base64
 import urllib.request
+from contextlib import suppress
+from ipaddress import ip_address, ip_network
 from urllib.parse import unquote, urlsplit
+
+from ._log import log
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
@@ -8,7 +12,7 @@ LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 class Address:
     """A broker or a proxy. Its credentials are kept apart from `url`, so that no error or log line can show them."""
 
-    def __init__(self, url: str, what: str = "url") -> None:
+    def __init__(self, url: str) -> None:
         try:
             parts = urlsplit(url.strip())
             self.host, self.is_tls = parts.hostname or "", parts.scheme == "https"
@@ -17,7 +21,7 @@ class Address:
         except ValueError:
             is_valid = False
         if not is_valid:
-            raise ValueError(f"{what} must be an http:// or https:// address, in which a password is percent-encoded")
+            raise ValueError("url must be an http:// or https:// address, in which a password is percent-encoded")
         credentials, _, authority = parts.netloc.rpartition("@")
         self.prefix = parts.path.rstrip("/")
         self.url = f"{parts.scheme}://{authority}{self.prefix}"
@@ -31,15 +35,26 @@ class Broker(Address):
         super().__init__(url)
         self.proxy: Address | None = None
         self.proxy_headers: dict[str, str] = {}
-        scheme = "https" if self.is_tls else "http"
-        proxy = urllib.request.getproxies_environment().get(scheme)
-        if proxy and self.host not in LOCAL_HOSTS and not urllib.request.proxy_bypass(f"{self.host}:{self.port}"):
-            variable = f"{scheme.upper()}_PROXY"
-            if "://" in proxy and not proxy.startswith("http://"):
-                raise ValueError(f"{variable} must be an http:// address; add {self.host} to NO_PROXY to connect directly")
-            self.proxy = Address(f"http://{proxy.removeprefix('http://')}", variable)
-            if self.proxy.authorization:
-                self.proxy_headers["Proxy-Authorization"] = self.proxy.authorization
+        scheme, variables = "https" if self.is_tls else "http", urllib.request.getproxies_environment()
+        proxy = variables.get(scheme)
+        if not proxy or self._is_exempt(variables.get("no", "")):
+            return
+        if "://" not in proxy or proxy.startswith("http://"):
+            with suppress(ValueError):
+                self.proxy = Address(f"http://{proxy.removeprefix('http://')}")
+        if not self.proxy:
+            # The variable may be meant for other programs.
+            log.warning("%s_PROXY is not a valid http:// address, so %s is reached directly", scheme.upper(), self.url)
+        elif self.proxy.authorization:
+            self.proxy_headers["Proxy-Authorization"] = self.proxy.authorization
+
+    def _is_exempt(self, no_proxy: str) -> bool:
+        # urllib knows only names.
+        for entry in no_proxy.split(","):
+            with suppress(ValueError):
+                if ip_address(self.host) in ip_network(entry.strip(), strict=False):
+                    return True
+        return self.host in LOCAL_HOSTS or bool(urllib.request.proxy_bypass(f"{self.host}:{self.port}"))
 
 
 def _basic(credentials: str) -> str:

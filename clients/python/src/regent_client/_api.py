@@ -33,7 +33,8 @@ class Request(NamedTuple):
     seconds: float
 
     def __repr__(self) -> str:
-        return f"{self.method} {self.broker.url}{self.path.partition('?')[0]}"
+        route = f" through the proxy {self.broker.proxy.url} (see NO_PROXY)" if self.broker.proxy else ""
+        return f"{self.method} {self.broker.url}{self.path.partition('?')[0]}{route}"
 
 
 class Response(NamedTuple):

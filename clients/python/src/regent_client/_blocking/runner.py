@@ -28,6 +28,8 @@ class Runner:
         self._senders = Threads("regent-client")
         self._handlers = {consumer: Threads("regent-handler") for consumer in crew.consumers}
         self._pid = os.getpid()
+        # The token function may read the context variables of the caller.
+        self._context = contextvars.copy_context()
 
     def run(self) -> None:
         # The caller only waits, so that an exception from a signal handler cannot leave the crew half changed.
@@ -80,7 +82,7 @@ class Runner:
 
     def _send(self, consumer: Consumer, exchange: Exchange, cancellation: Cancellation) -> None:
         try:
-            result = self._transports[consumer].run(exchange.steps, cancellation)
+            result = self._context.copy().run(self._transports[consumer].run, exchange.steps, cancellation)
         except Exception as error:
             result = error
         with self._changed:

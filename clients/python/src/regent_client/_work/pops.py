@@ -36,7 +36,7 @@ class Pops:
         path = f"{self._path}&batch={batch}&partitions={batch}"
         # A test or a cron container must not hang in an outage.
         total = self._api.timeout if self._plan.until_empty else math.inf
-        return self._api.send("GET", path, None, _read, "work", total=total, attempt=self.seconds + 10)
+        return self._api.send("GET", path, None, _read, "work", total=total, attempt=self.seconds + min(total / 2, 10))
 
     def inspect(self, popped: Json) -> RegentError | None:
         """Returns the reason why the worker cannot go on, if there is one."""
