@@ -24,6 +24,35 @@ def a_handler_can_terminate_its_children(t):
 
 
 @trial
+def an_exit_in_a_subtask_fails_only_its_job(t):
+    if t.blocking:
+        return
+    t.declare(retry_limit=0)
+    t.push("a", "b", "c")
+    program = t.program("""
+        import asyncio, logging, sys
+        logging.disable()
+        sys.stderr = sys.stdout
+        class HostTask(asyncio.Task):
+            pass
+        async def tool():
+            sys.exit(type(asyncio.current_task()).__name__)
+        async def handle(job):
+            asyncio.create_task(tool()).cancel()
+            async with asyncio.TaskGroup() as group:
+                await {"a": asyncio.gather, "b": lambda one: asyncio.wait_for(one, 60), "c": group.create_task}[job.id](tool())
+        async def main():
+            loop = asyncio.get_running_loop()
+            loop.set_task_factory(factory := lambda loop, coroutine, **options: HostTask(coroutine, loop=loop, **options))
+            await asyncio.gather(queue.work(handle, until_empty=True), queue.work(handle, until_empty=True))
+            assert loop.get_task_factory() is factory
+        run(main())
+    """)
+    equal((program.stdout.read(), program.wait()), ("", 0))
+    equal(["SystemExit: HostTask" in error for error in t.dead().values()], [True] * 3)
+
+
+@trial
 def a_second_interrupt_hands_jobs_back(t):
     t.declare(retry_limit=0)
     t.push("a")

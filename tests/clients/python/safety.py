@@ -44,6 +44,15 @@ def a_hung_handler_fails_and_cannot_ack(t):
     until(lambda: t.seen == ["a2", "a1"])
 
 
+@trial
+def too_many_abandoned_handlers_are_logged_while_they_hang(t):
+    t.push(*"abcdefghijk")
+    worker = t.work(lambda _job: t.hang(), concurrency=10, timeout_seconds=0.2)
+    until(lambda: t.has_logged("restart the process"))
+    t.gate.set()
+    assert "abandoned" in str(worker.exception(TIMEOUT))
+
+
 @on_both_kinds
 def a_hung_transaction_delays_no_other_ack(t):
     async def handle(job):

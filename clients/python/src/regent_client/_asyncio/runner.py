@@ -16,6 +16,7 @@ from .._work.crew import Crew
 from .._work.exchange import Exchange
 from .._work.options import Plan
 from .._work.run import Run, WrongForm
+from . import subtasks
 
 # A handler that blocks delays the renewals of every worker in its loop.
 _crews: dict[asyncio.AbstractEventLoop, set[Crew]] = {}
@@ -35,6 +36,7 @@ class Runner:
 
     async def run(self) -> None:
         self._neighbours.add(self._crew)
+        subtasks.guard(self._loop)
         try:
             await self._dispatch()
         except (asyncio.CancelledError, KeyboardInterrupt) as cancelled:
@@ -45,6 +47,7 @@ class Runner:
             self._neighbours.remove(self._crew)
             if not self._neighbours:
                 del _crews[self._loop]
+                subtasks.release(self._loop)
             self._crew.close(monotonic())
         if self._crew.failure is not None:
             raise self._crew.failure
@@ -92,6 +95,7 @@ class Runner:
         self._crew.arrive(consumer)
         if not task or self._holds_jobs(now) or not (run := self._crew.take(consumer, now)):
             return
+        subtasks.in_handler.set(True)
         run.cancel = task.cancel
         if consumer.plan.is_batch:
             self._changed.set()

@@ -294,10 +294,11 @@ class Consumer:
             log.warning("the handler of %s ignores its interruption, and was abandoned", run)
             self._timed_out.remove(run)
             self._abandoned.add(run)
-        if len(self._abandoned) > max(ABANDONED_MAX, self.plan.concurrency):
-            self._fail(
-                RegentError(f"{len(self._abandoned)} abandoned handlers of queue {self.plan.queue} still run; restart the process"), now
-            )
+        if len(self._abandoned) > max(ABANDONED_MAX, self.plan.concurrency) and not self.failure:
+            error = RegentError(f"{len(self._abandoned)} abandoned handlers of queue {self.plan.queue} still run; restart the process")
+            # `asyncio.run` waits for those handlers before it raises the error.
+            log.error("%s", error)
+            self._fail(error, now)
         for run in list(self._runs):
             if now - run.started_at > limit:
                 reason = f"the job exceeded its time limit of {limit:g} s (timeout_seconds)"
