@@ -55,8 +55,8 @@ impl Acks {
             self.apply_acks(group, items, held).await
         };
         if let Some((group, items)) = &noted {
-            self.history
-                .acked(by, items.iter().zip(&results).map(|(item, result)| (group, item, result.outcome.clone())));
+            let reported = items.iter().zip(&results).filter(|(item, result)| !item.expects(result));
+            self.history.acked(by, reported.map(|(item, result)| (group, item, result.outcome.clone())));
         }
         results
     }

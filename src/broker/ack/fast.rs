@@ -27,6 +27,7 @@ impl Inner {
     pub(super) async fn fast(&self, call: &Call, group: &ItemGroup) -> Fast {
         let (registry, lease_id) = match self.eligible(call, group) {
             Ok(found) => found,
+            Err(_) if group.items(call).any(|item| item.is_probe) => return Fast::Resolve { in_doubt: false },
             Err(miss) => return self.missed(miss),
         };
         let hashes = group.items(call).filter_map(|item| item.transaction);

@@ -60,6 +60,19 @@ pub struct AckItem {
     /// Whether the consumer ran the message (`started`). A nack that says either also reports that the later messages
     /// of an ordered partition have not run.
     pub has_started: Option<bool>,
+    /// Whether the consumer sends this nack in case its own SQL ack of the message has not committed (`probe`).
+    pub is_probe: bool,
+}
+
+impl AckItem {
+    /// Whether this is a probe whose message was no longer leased. A healthy consumer expects that, so reports omit it.
+    pub fn expects(&self, result: &AckItemResult) -> bool {
+        self.is_probe
+            && matches!(
+                result.outcome,
+                Err(AckError::AlreadyCommitted | AckError::InvalidLease | AckError::Unresolvable)
+            )
+    }
 }
 
 /// The reason why an ack item was rejected. The error texts are part of the HTTP protocol.

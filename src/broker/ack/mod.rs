@@ -405,7 +405,7 @@ impl Inner {
             results.into_iter().map(|a| a.unwrap_or_else(|| AckItemResult::refused(AckError::FlushFailed))).collect();
         let done = results.iter().filter(|result| result.outcome.is_ok()).count();
         self.meter.items_done.increment(done as u64);
-        self.meter.items_failed.increment((results.len() - done) as u64);
+        self.meter.items_failed.increment((results.len() - done - tally.probes) as u64);
         tally.record(&self.activity, results.len());
         results
     }

@@ -136,6 +136,7 @@ mod tests {
             delay: None,
             keeps_lease: false,
             has_started: None,
+            is_probe: false,
         }
     }
 

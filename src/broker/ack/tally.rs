@@ -25,6 +25,8 @@ pub struct Tally {
     groups: BTreeMap<GroupId, Counts>,
     done: u64,
     dead_letters: u64,
+    /// The probes that were rejected as expected, which count neither as done nor as failed.
+    pub(super) probes: usize,
 }
 
 impl Tally {
@@ -34,9 +36,13 @@ impl Tally {
         let pairs = group.items(call).zip(results);
         let done = pairs.filter(|(item, result)| item.status == AckStatus::Completed && result.outcome.is_ok()).count();
         let dead = results.iter().filter(|result| matches!(result.outcome, Ok(Acked::Done { dlq: true }))).count();
-        if done < results.len() && group.lease.id().is_some() {
-            let late = results.iter().filter(|result| result.outcome == Err(AckError::InvalidLease)).count();
-            if late > 0 {
+        let mut failed = 0;
+        if done < results.len() {
+            let counted = group.items(call).zip(results).filter(|(item, result)| !item.expects(result));
+            failed = counted.clone().count() - done;
+            self.probes += results.len() - done - failed;
+            let late = counted.filter(|(_, result)| result.outcome == Err(AckError::InvalidLease)).count();
+            if late > 0 && group.lease.id().is_some() {
                 consumers.late_acks(group.partition, &call.group_name, late);
             }
         }
@@ -45,7 +51,7 @@ impl Tally {
         if let Some(id) = settled.group {
             let counts = self.groups.entry(id).or_default();
             counts.done += done as u64;
-            counts.failed += (results.len() - done) as u64;
+            counts.failed += failed as u64;
             counts.conflated += results.iter().filter_map(|result| result.conflated).sum::<i64>();
         }
     }
@@ -54,7 +60,7 @@ impl Tally {
     pub fn record(self, activity: &Activity, items: usize) {
         activity.count(Count::AckRequests, 1);
         activity.count(Count::AckSuccess, self.done);
-        activity.count(Count::AckFailed, (items as u64).saturating_sub(self.done));
+        activity.count(Count::AckFailed, (items as u64).saturating_sub(self.done + self.probes as u64));
         activity.count(Count::DeadLetters, self.dead_letters);
         for (group, counts) in self.groups {
             activity.acked(group, counts.done, counts.failed);

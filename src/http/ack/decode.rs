@@ -65,6 +65,7 @@ impl<'a> AckRequest<'a> {
             reason: fields.error.filter(|text| !text.is_empty()).map(|text| text.into_owned().into_boxed_str()),
             delay: AckDelay::of(fields.delay_ms, fields.fallback_delay_ms),
             has_started: fields.has_started,
+            is_probe: fields.is_probe,
             keeps_lease: fields.keeps_lease,
         });
         self.ids.push(id);
@@ -99,6 +100,7 @@ struct Fields<'a> {
     delay_ms: Option<u32>,
     fallback_delay_ms: Option<u32>,
     has_started: Option<bool>,
+    is_probe: bool,
     keeps_lease: bool,
 }
 
@@ -113,6 +115,7 @@ impl<'a> Fields<'a> {
             "error" => self.error = value(map, Reason, "error", at)?,
             "delayMs" => self.delay_ms = value(map, Delay, "delayMs", at)?,
             "fallbackDelayMs" => self.fallback_delay_ms = value(map, Delay, "fallbackDelayMs", at)?,
+            "probe" => self.is_probe = value(map, Flag, "probe", at)? == Some(true),
             "started" => self.has_started = value(map, Flag, "started", at)?,
             "keepLease" => self.keeps_lease = value(map, Flag, "keepLease", at)? == Some(true),
             "transaction_id" => self.snake_case_id = json::lossy_string(map.next_value()?),

@@ -184,6 +184,11 @@ const ACK: Schema = component(
             "With a nack: whether the message has run. Either value also says that the later ones of an ordered partition have not",
         ),
         optional(
+            "probe",
+            BOOLEAN,
+            "On the ack routes: the message may be complete already, so a rejection is not reported as a failure",
+        ),
+        optional(
             "keepLease",
             BOOLEAN,
             "On an unordered queue, a `failed`, `retry` or `dlq` ack leaves the partition's other messages leased",

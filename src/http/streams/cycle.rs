@@ -90,6 +90,7 @@ fn bundle_ack(request: &Request<'_>, ack: &Ack<'_>) -> BundleAck {
         delay: None,
         keeps_lease: false,
         has_started: None,
+        is_probe: false,
     };
     BundleAck { group: Arc::from(&*request.group), item }
 }

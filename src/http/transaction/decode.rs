@@ -179,6 +179,7 @@ impl<'a> Request<'a> {
             delay: AckDelay::of(ms(fields.delay_ms, "delayMs")?, ms(fields.fallback_delay_ms, "fallbackDelayMs")?),
             keeps_lease: boolean(fields.keep_lease, "keepLease")? == Some(true),
             has_started: boolean(fields.started, "started")?,
+            is_probe: false,
         };
         self.slots.push(Slot::Ack(self.acks.len()));
         self.acks.push(BundleAck { group, item });

@@ -3,8 +3,8 @@
 use serde_json::json;
 use sqlx::{Executor, PgExecutor};
 
-use super::{expire, jobs, pop, settle};
-use crate::harness::Message;
+use super::{GROUP, expire, jobs, pop, settle};
+use crate::harness::{BrokerProcess, Database, Message};
 
 /// Returns the SQLSTATE and the text of an error.
 async fn ack(
@@ -70,5 +70,27 @@ async fn a_renewal_during_a_repeatable_read_transaction_gets_an_error_with_the_r
         assert!(error.starts_with("40001") && error.contains("use READ COMMITTED or a longer lease"), "{error}");
         session.execute("ROLLBACK; BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
         assert_eq!(ack(&mut session, message, message.offset, "completed").await, Ok(true));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_probe_of_a_committed_ack_is_reported_as_no_failure() {
+    for ordered in [true, false] {
+        let db = Database::migrated().await;
+        let process = BrokerProcess::on(&db.url).await;
+        let broker = process.client();
+        broker.configure("jobs", json!({ "ordered": ordered })).await;
+        broker.push_ids("jobs", "p", ["m0", "m1"]).await;
+        let messages = broker.pop(&pop()).await.messages;
+        let failures = async || broker.metric("regent_ack_items_total{result=\"failure\"}").await;
+        for message in &messages {
+            ack(&db.pool, message, message.offset, "completed").await.unwrap();
+            let mut probe = message.item("failed");
+            probe["probe"] = true.into();
+            assert!(!broker.ack_one(GROUP, probe).await.success);
+        }
+        assert_eq!((failures().await, broker.metric("regent_ack_misses_total").await), (0.0, 0.0));
+        assert!(!broker.ack_one(GROUP, messages[1].item("failed")).await.success);
+        assert_eq!((failures().await, broker.metric("regent_ack_misses_total").await), (1.0, 1.0));
     }
 }

@@ -118,6 +118,7 @@ pub async fn consume(state: AppState, visitor: Visitor, credential: Credential, 
                 delay: None,
                 keeps_lease: false,
                 has_started: None,
+                is_probe: false,
             };
             let result =
                 broker.acks().ack(tenant, credential.sub(), TEST_GROUP, vec![item], body.held.clone()).await.pop();
