@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, SubsecRound, Utc};
-use clap::builder::{StringValueParser, TypedValueParser};
+use clap::builder::{NonEmptyStringValueParser, StringValueParser, TypedValueParser};
 use uuid::Uuid;
 
 use super::output::{CliResult, Failure};
@@ -22,7 +22,16 @@ pub fn tenant(text: &str) -> Result<Uuid, &'static str> {
 
 /// Parses the name of a consumer group, which may be the label that the commands print for the default group.
 pub fn group() -> impl TypedValueParser<Value = String> {
-    StringValueParser::new().map(|name| if name == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP.to_owned() } else { name })
+    StringValueParser::new().map(stored_group_name)
+}
+
+/// Like [`group`], for a pop, which would take an empty name for the default group.
+pub fn non_empty_group() -> impl TypedValueParser<Value = String> {
+    NonEmptyStringValueParser::new().map(stored_group_name)
+}
+
+fn stored_group_name(name: String) -> String {
+    if name == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP.to_owned() } else { name }
 }
 
 /// Parses a timestamp, a date or an age. A time without a zone is in UTC, like all times that the commands print.

@@ -34,7 +34,7 @@ struct Subscription {
     queue: String,
     /// Consumer group to receive the messages for. It is created if it does not exist [default: one group shared by
     /// all consumers that do not name one]
-    #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new(), value_parser = super::values::group())]
+    #[arg(long, short, value_name = "NAME", value_parser = super::values::non_empty_group())]
     group: Option<String>,
     /// Receive only messages in this partition
     #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]

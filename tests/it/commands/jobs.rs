@@ -101,3 +101,10 @@ async fn the_jobs_of_a_group_on_many_queues_need_few_requests() {
     let lines = metrics.lines().filter(|line| line.starts_with("regent_http_requests_total") && line.contains("/jobs"));
     assert_eq!(lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap()).sum::<u32>(), 4);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_group_name_takes_no_job_of_the_default_group() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["kept"]).await;
+    script(&broker, &[(2, "pop q --ack --group ''", "--group"), (0, "pop q --wait 20s", "kept")]).await;
+}
