@@ -186,7 +186,13 @@ pub async fn seek_queue(
     check_name("queue", &queue)?;
     let no_destination = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
     let to = destination(&state, &body).await?.ok_or_else(no_destination)?;
-    if flag_of(&object(&body)?, "dryRun")? {
+    let fields = object(&body)?;
+    let is_given = |name: &str| fields.get(name).is_some_and(|value| !value.is_null() && value.as_str() != Some(""));
+    if ["partition", "partitionName", "partitionId"].into_iter().any(is_given) {
+        let why = "to seek in one partition, name it in the path instead of the body; nothing was changed";
+        return Err(ApiError::BadRequest(why.to_owned()));
+    }
+    if flag_of(&fields, "dryRun")? {
         return preview(&state, caller, &group, &queue, None, to).await.map(nothing_done);
     }
     let Some(partitions) = state.broker()?.group_admin().seek(&group, caller.queue(&queue), None, to).await? else {

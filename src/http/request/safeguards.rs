@@ -2,6 +2,7 @@
 //! that the caller meant to keep.
 
 use axum::extract::{FromRequest, Request};
+use serde_json::Value;
 
 use super::body::CommandBody;
 use super::drain::drain_body;
@@ -12,10 +13,12 @@ use crate::http::json::refuse_safeguards;
 use crate::http::routes::{Method, Route};
 use crate::http::state::AppState;
 
-/// The query parameters with which listings narrow their results.
-const FILTERS: [&str; 14] = [
+/// The parameters with which listings and bulk actions narrow their results.
+const FILTERS: [&str; 23] = [
     "queue",
+    "queueName",
     "partition",
+    "partitionName",
     "partitionId",
     "consumerGroup",
     "group",
@@ -28,6 +31,13 @@ const FILTERS: [&str; 14] = [
     "limit",
     "text",
     "cause",
+    "causes",
+    "ids",
+    "ns",
+    "status",
+    "since",
+    "from",
+    "to",
 ];
 /// The routes below these paths act on what those listings show.
 const FILTERED_PATHS: [&str; 4] = ["/api/v1/consumer-groups", "/api/v1/dlq", "/api/v1/messages", "/api/v1/resources"];
@@ -52,7 +62,9 @@ pub async fn check(route: &Route, mut request: Request, state: &AppState) -> Api
         return Ok(request);
     }
     let (parts, body) = request.into_parts();
-    check_body(&CommandBody::from_request(Request::from_parts(parts.clone(), body), state).await?)?;
+    let body = CommandBody::from_request(Request::from_parts(parts.clone(), body), state).await?;
+    check_body(&body)?;
+    check_unread_filters(route, parts.uri.query(), &body)?;
     Ok(Request::from_parts(parts, axum::body::Body::empty()))
 }
 
@@ -81,14 +93,26 @@ fn check_query(route: &Route, raw: Option<&str>) -> ApiResult<()> {
     if query.given("before") && !is_declared("before") {
         return Err(unsupported("query parameter before"));
     }
-    let is_in_path = |name: &str| route.path.contains(&format!("{{{name}}}"));
-    if FILTERED_PATHS.iter().any(|path| route.path.starts_with(path))
-        && let Some(name) =
-            FILTERS.into_iter().find(|name| query.given(name) && !is_declared(name) && !is_in_path(name))
-    {
-        return Err(unsupported(&format!("query parameter {name}")));
-    }
-    Ok(())
+    ignored_filter(route, |name| query.given(name) && !is_declared(name))
+        .map_or(Ok(()), |name| Err(unsupported(&format!("query parameter {name}"))))
+}
+
+/// Refuses a filter in a body that the handler does not read, unless the query has it too.
+fn check_unread_filters(route: &Route, raw: Option<&str>, body: &[u8]) -> ApiResult<()> {
+    let query = Query::parse(raw)?;
+    let fields: Value = serde_json::from_slice(body).unwrap_or_default();
+    ignored_filter(route, |name| !fields[name].is_null() && !query.given(name))
+        .map_or(Ok(()), |name| Err(unsupported(&format!("body field {name}"))))
+}
+
+/// Returns the first filter that `is_unread` accepts, unless it repeats a part of the path.
+fn ignored_filter(route: &Route, is_unread: impl Fn(&str) -> bool) -> Option<&'static str> {
+    let is_in_path = |name: &str| {
+        let part = if name == "consumerGroup" { "group" } else { name.trim_end_matches("Name").trim_end_matches("Id") };
+        route.path.contains(&format!("{{{part}}}"))
+    };
+    let is_filtered = FILTERED_PATHS.iter().any(|path| route.path.starts_with(path));
+    FILTERS.into_iter().find(|name| is_filtered && is_unread(name) && !is_in_path(name))
 }
 
 fn unsupported(what: &str) -> ApiError {

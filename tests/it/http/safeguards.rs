@@ -84,3 +84,24 @@ async fn a_filter_that_would_be_ignored_is_refused() {
         assert!(reply.status == 400 && reply.text.contains(filter), "{target}: {}", reply.text);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_time_range_or_a_filter_in_the_body_is_not_ignored() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "bob", ["kept"]).await;
+    for (method, path, body, status, piece) in [
+        ("DELETE", "dlq?queue=q&since=2099-01-01T00:00:00Z", "", 400, "since"),
+        ("DELETE", "dlq?queue=q&causes=1", "", 400, "causes"),
+        ("DELETE", "dlq?queue=q", r#"{"consumerGroup": "g"}"#, 400, "consumerGroup"),
+        ("DELETE", "resources/queues/q/messages", r#"{"partition": "ann"}"#, 400, "partition"),
+        ("POST", "consumer-groups/g/queues/q/seek", r#"{"toEnd": true, "partition": "ann"}"#, 400, "partition"),
+        // A field that is null, or repeats the query or the path, narrows nothing.
+        ("DELETE", "dlq?queue=q", r#"{"queue": "q", "consumerGroup": null}"#, 200, "success"),
+        ("DELETE", "consumer-groups/g/queues/q", r#"{"consumerGroup": "g", "queueName": "q"}"#, 200, "success"),
+    ] {
+        let target = format!("/api/v1/{path}");
+        let reply = broker.try_send(method.parse().unwrap(), &target, Some(body.into())).await.unwrap();
+        assert!(reply.status == status && reply.text.contains(piece), "{target} {body}: {}", reply.text);
+    }
+    broker.get("/api/v1/resources/queues/q/partitions/bob/messages/kept").await.expect(200);
+}
