@@ -291,7 +291,8 @@ pub fn run() -> Outcome {
 
 /// A command that an error suggests would otherwise act on another tenant.
 fn with_tenant_hint(failure: Failure, tenant: Option<uuid::Uuid>) -> Failure {
-    match tenant.filter(|_| failure.to_string().contains(": regent ")) {
+    let text = failure.to_string();
+    match tenant.filter(|_| text.contains(": regent ") && !text.contains(": regent context ")) {
         Some(tenant) => failure.and(&format!("Add --tenant {tenant} to that command.")),
         None => failure,
     }
@@ -346,7 +347,7 @@ async fn execute(line: CommandLine) -> Result<(), Failure> {
         Task::Serve => {
             Err(Failure::Usage("serve must be the first argument, and it takes no client options.".to_owned()))
         }
-        Task::Migrate(_) | Task::Psql(_) | Task::Context(_) if line.options.tenant.is_some() => {
+        Task::Compact | Task::Migrate(_) | Task::Psql(_) | Task::Context(_) if line.options.tenant.is_some() => {
             Err(Failure::Usage("This command is not limited to a tenant, so it does not take --tenant.".to_owned()))
         }
         Task::Push(push) => push.run(&broker().await?, &mut out).await,

@@ -33,3 +33,11 @@ async fn a_tenant_is_refused_where_it_would_be_ignored() {
     assert_eq!(broker.db.queue_names().await, ["q"]);
     assert!(says(&broker, 2, &["context", "list", "--tenant", TENANT]).await.contains("not limited to a tenant"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_for_all_tenants_neither_take_nor_suggest_a_tenant() {
+    let broker = TestBroker::start().await;
+    script(&broker, &[(2, "compact --tenant default", "not limited to a tenant")]).await;
+    let said = says(&broker, 2, &["move", "--tenant", "default", "--to", "unsaved", "--route-command", "true"]).await;
+    assert!(said.contains("regent context list") && !said.contains("Add --tenant"), "{said}");
+}
