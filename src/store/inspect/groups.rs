@@ -168,11 +168,14 @@ macro_rules! cursor_columns {
 
 /// SQL joins for the position `c`. `b.waiting_at` is the time since which a message has waited, and `j` is the oldest
 /// running job, by the time in its lease id. An SQS consumer also hides a message to postpone it, so there a message counts
-/// as running only if its timeout was extended long after the receive.
+/// as running only if its timeout was extended long after the receive. A conflating group runs only the last message
+/// of its lease, and the others do not wait.
 macro_rules! oldest_job {
     () => {
         " CROSS JOIN LATERAL (SELECT CASE WHEN c.handed_out IS NULL AND (c.is_postponed OR c.lease_expires_at > statement_timestamp()) \
-            THEN queen.waiting_since(c.partition_id, w.first + 1, p.last_offset, 0) ELSE s.created_at END AS waiting_at OFFSET 0) b \
+            THEN queen.waiting_since(c.partition_id, job + 1, p.last_offset, 0) ELSE s.created_at END AS waiting_at \
+            FROM (SELECT CASE WHEN c.batch_end > w.first AND (SELECT conflation FROM queen.consumer_groups WHERE id = c.group_id) \
+              THEN c.batch_end ELSE w.first END AS job OFFSET 0) held OFFSET 0) b \
           LEFT JOIN LATERAL ( \
             SELECT queen.lease_began(c.worker_id) AS began, w.first AS log_offset \
             WHERE c.lease_expires_at > statement_timestamp() AND c.handed_out IS NULL AND w.lag > 0 \

@@ -101,3 +101,17 @@ async fn a_job_that_postpones_itself_is_not_stuck() {
     }
     assert_eq!(problems(&client, "ordered").await, "stuck_messages critical");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_conflation_has_skipped_do_not_wait_behind_a_long_job() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["old", "newer", "newest"]).await;
+    let pop = "/api/v1/pop/queue/q?consumerGroup=g&subscriptionMode=all&conflation=true&leaseSeconds=36000&wait=true";
+    assert!(broker.get(pop).await.expect(200).text.contains("newest"));
+    broker.db.age_queue("q", 660).await;
+    backdate_leases(&broker.db, 660).await;
+    assert_eq!(problems(&broker, "q").await, "");
+    broker.push_ids("q", "p", ["behind"]).await;
+    broker.db.age_queue("q", 70).await;
+    assert_eq!(problems(&broker, "q").await, "long_job warning");
+}
