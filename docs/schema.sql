@@ -250,7 +250,8 @@ CREATE TABLE queen.log_consumers (
     due_locked        tid[],
     due_limits        integer[],
     released_end      bigint,
-    last_error        bytea
+    last_error        bytea,
+    excused_attempts  integer
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
@@ -262,7 +263,7 @@ CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.log_consumers REFEREN
     WHEN (current_setting('queen.locks_keys', true) IS DISTINCT FROM 'on')
     EXECUTE FUNCTION queen.reject_duplicate_keys();
 
--- The partitions of each lease that covers several. A lease on one partition needs no row, because its id encodes the partition.
+-- The partitions of each lease that covers several. A lease on one partition needs no row, because its id encodes the partition. An empty list marks an unordered lease from which an operator has taken a message.
 CREATE TABLE queen.leases (
     id            uuid NOT NULL,
     partition_ids bigint[] NOT NULL,
@@ -326,18 +327,19 @@ CREATE TABLE queen.suspect_leases (
 
 -- One row for each message of an unordered queue that a group has received and not finished, with its lease, counts and last error.
 CREATE TABLE queen.deliveries (
-    partition_id bigint NOT NULL,
-    log_offset   bigint NOT NULL,
-    started_at   timestamptz NOT NULL DEFAULT now(),
-    due_at       timestamptz DEFAULT now(),
-    group_id     integer NOT NULL,
-    receives     integer NOT NULL DEFAULT 1,
-    failures     integer NOT NULL DEFAULT 0,
-    expiries     smallint NOT NULL DEFAULT 0,
-    is_final     boolean NOT NULL DEFAULT false,
-    lease_id     uuid,
-    first_at     timestamptz,
-    last_error   bytea
+    partition_id     bigint NOT NULL,
+    log_offset       bigint NOT NULL,
+    started_at       timestamptz NOT NULL DEFAULT now(),
+    due_at           timestamptz DEFAULT now(),
+    group_id         integer NOT NULL,
+    receives         integer NOT NULL DEFAULT 1,
+    failures         integer NOT NULL DEFAULT 0,
+    expiries         smallint NOT NULL DEFAULT 0,
+    is_final         boolean NOT NULL DEFAULT false,
+    lease_id         uuid,
+    first_at         timestamptz,
+    last_error       bytea,
+    excused_attempts integer
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.2, autovacuum_vacuum_threshold = 20000,
         autovacuum_vacuum_insert_threshold = -1, autovacuum_vacuum_cost_delay = 0, toast.vacuum_truncate = off);
 ALTER TABLE queen.deliveries REPLICA IDENTITY FULL;

@@ -3,9 +3,6 @@ DROP FUNCTION queen.ack_message(text, text, text, text, text, bigint, boolean);
 DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint, boolean);
 DROP FUNCTION queen.take_messages(int, int, bigint[], uuid, uuid[], float8[], int[], int[], int[], boolean[]);
 
-ALTER TABLE queen.log_consumers ADD COLUMN excused_attempts integer;
-ALTER TABLE queen.deliveries ADD COLUMN excused_attempts integer;
-
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/ack/functions/last_errors.sql

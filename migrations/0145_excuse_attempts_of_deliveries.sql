@@ -1,0 +1,2 @@
+-- queen.excused_attempts in src/store/unordered/functions/cursors.sql explains the column.
+ALTER TABLE queen.deliveries ADD COLUMN excused_attempts integer;
