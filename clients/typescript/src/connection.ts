@@ -11,6 +11,7 @@ interface PostgresTransaction {
 
 interface PrismaTransaction {
   $executeRawUnsafe(text: string, ...values: string[]): PromiseLike<unknown>;
+  $queryRawUnsafe(text: string, ...values: string[]): PromiseLike<unknown>;
 }
 
 interface KnexTransaction {
@@ -37,12 +38,15 @@ export type Connection =
   Queryable | PostgresTransaction | PrismaTransaction | KnexTransaction | KyselyTransaction | DrizzleTransaction | SequelizeTransaction;
 
 /** The statement must use each parameter once and in order, because Knex does not number them. */
-export type Execute = (sql: string, values: string[]) => PromiseLike<unknown>;
+export type Execute = (sql: string, values: string[], options?: { readsRows: true }) => PromiseLike<unknown>;
 
 export function executorFor(connection: Connection): Execute {
   // A pool would run the statement on any connection, where it would commit even if the caller rolls back.
   if (isPool(connection)) throw new TypeError("connection is a pool; pass the client that runs your transaction");
-  if (has<PrismaTransaction>(connection, "$executeRawUnsafe")) return (sql, values) => connection.$executeRawUnsafe(sql, ...values);
+  if (has<PrismaTransaction>(connection, "$executeRawUnsafe")) {
+    // Prisma cannot read a column of the type void.
+    return (sql, values, options) => connection[options?.readsRows ? "$queryRawUnsafe" : "$executeRawUnsafe"](sql, ...values);
+  }
   if (has<PostgresTransaction>(connection, "unsafe")) return (sql, values) => connection.unsafe(sql, values);
   if (has<Queryable>(connection, "query")) return (sql, values) => connection.query(sql, values);
   if (has<KnexTransaction>(connection, "raw", "isCompleted")) return (sql, values) => connection.raw(sql.replace(/\$\d+/g, "?"), values);
@@ -62,6 +66,15 @@ export function executorFor(connection: Connection): Execute {
   throw new TypeError(
     "connection must be a client of pg, or a transaction of postgres, Drizzle, Knex, Kysely, Prisma, Sequelize or TypeORM",
   );
+}
+
+/** Runs a statement whose result is one text. Libraries return `{ rows }`, `rows` or `[rows, details]`, and may rename columns. */
+export async function selectText(execute: Execute, sql: string, values: string[]): Promise<string> {
+  const result = await execute(sql, values, { readsRows: true });
+  const [row] = [member(result, "rows") ?? result].flat(2);
+  const [text] = Object.values<unknown>(typeof row === "object" ? { ...row } : [row]);
+  if (typeof text !== "string") throw new TypeError("connection must return the rows of a query");
+  return text;
 }
 
 const POOLS: Record<string, (candidate: unknown) => boolean> = {

@@ -59,7 +59,7 @@ export class PushError extends RegentError {
   }
 }
 
-/** The broker rolled back `ackAndPush`, for a reason such as `duplicate` or `ack_rejected`. */
+/** The broker rolled back `ackAndPush`, for a reason such as `duplicate` or `ack_rejected`, or an ack in a batch was out of turn. */
 export class TransactionError extends RegentError {
   override name = "TransactionError";
 

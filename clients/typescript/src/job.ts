@@ -1,12 +1,17 @@
-import { executorFor, type Connection } from "./connection.js";
-import { RegentError, TransactionError } from "./errors.js";
+import { setTimeout as sleep } from "node:timers/promises";
+import { executorFor, type Connection, type Execute } from "./connection.js";
+import { TransactionError } from "./errors.js";
 import type { Http } from "./http.js";
 import { encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
 import { ORIGINAL_ID_HEADER, type Message } from "./message.js";
 import { hasField } from "./responses.js";
-import { ackInTransaction } from "./sql.js";
+import { ackAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
 import { timersFor } from "./timers.js";
+
+const COMMIT_POLL_MS = 10;
+/** The wait for the previous job's commit is bounded, because PostgreSQL would not see a deadlock in it. */
+const COMMIT_WAIT_MS = 5000;
 
 /** A worker sets every field. Only a job that a test builds by hand can lack the optional ones. */
 export interface Job<T = unknown> {
@@ -57,6 +62,10 @@ export class RunningJob implements BatchJob {
   #controller: AbortController | undefined;
   #abandoned: Error | undefined;
   #ackUnderWay: Promise<void> | undefined;
+  #lastAck: "returned" | "duplicate" | "failed" | undefined;
+  /** In an ordered batch, the id of the SQL transaction that acknowledged the job. */
+  #transaction: string | undefined;
+  #hasNext = false;
   readonly #previous: RunningJob | undefined;
 
   constructor(
@@ -69,6 +78,7 @@ export class RunningJob implements BatchJob {
     previous?: RunningJob,
   ) {
     this.#previous = previous;
+    if (previous) previous.#hasNext = true;
     this.#http = http;
     this.#lane = lane;
     const { delivery } = this;
@@ -124,7 +134,7 @@ export class RunningJob implements BatchJob {
     const execute = executorFor(connection);
     this.#beginOwnAck("staged");
     try {
-      await this.#inTurn(() => ackInTransaction(execute, this.delivery));
+      await this.#inTurn(() => this.#ackInSql(execute));
       this.ackError = undefined;
     } catch (error) {
       this.ackError = error;
@@ -143,32 +153,67 @@ export class RunningJob implements BatchJob {
     await this.#inTurn(async () => {
       const result = await this.#http.send<Result>("POST", "/api/v1/transaction", body, { accepts: hasField("success") });
       if (!result.success) throw new TransactionError(result.error, result.reason);
+      this.#transaction = undefined;
     });
     this.ownAck = "committed";
   }
 
+  async #ackInSql(execute: Execute): Promise<void> {
+    const previous = this.#previous;
+    if (!(previous ?? this.#hasNext) || this.delivery.offset === undefined) return ackInTransaction(execute, this.delivery);
+    const deadline = performance.now() + COMMIT_WAIT_MS;
+    let outcome: string;
+    while ((outcome = await ackAfter(execute, this.#lane, this.index, previous && previous.#transaction)) === UNDECIDED) {
+      if (performance.now() > deadline) this.#refuseAck("whose transaction is still open");
+      await sleep(COMMIT_POLL_MS);
+      this.#checkMayAck();
+    }
+    if (outcome === ROLLED_BACK) this.#refuseAck("whose ack was rolled back");
+    this.#transaction = outcome;
+  }
+
   /** An ack that overtook the previous job's would complete that job without its writes or pushes. */
   async #inTurn(send: () => Promise<void>): Promise<void> {
-    const earlier = this.#previous && this.#previous.#ackUnderWay;
-    this.#ackUnderWay = earlier ? earlier.then(() => this.#checkMayAck()).then(send) : send();
+    const run = async () => {
+      try {
+        if (this.#previous) await this.#follow(this.#previous);
+        await send();
+        this.#lastAck = "returned";
+      } catch (error) {
+        this.#lastAck = error instanceof TransactionError && error.reason === "duplicate" ? "duplicate" : "failed";
+        throw error;
+      }
+    };
+    this.#ackUnderWay = run();
     await this.#ackUnderWay.finally(() => (this.#ackUnderWay = undefined));
+  }
+
+  async #follow(previous: RunningJob): Promise<void> {
+    const underWay = previous.#ackUnderWay;
+    await underWay?.catch(() => undefined);
+    this.#checkMayAck();
+    // A handler may go on after it has seen that the message of `ackAndPush` already exists.
+    const sawDuplicate = previous.#lastAck === "duplicate" && !underWay;
+    if (previous.#lastAck !== "returned" && !sawDuplicate) this.#refuseAck("whose ack failed");
   }
 
   #beginOwnAck(state: "tried" | "staged"): void {
     this.#checkMayAck();
-    if (this.#previous?.ownAck === "none") {
-      const error = new RegentError(
-        `the ack of job ${this.id} would also complete job ${this.#previous.id}; acknowledge each job of an ordered partition, in order`,
-      );
-      this.fail(error);
-      throw error;
-    }
+    if (this.#previous?.ownAck === "none") this.#refuseAck("so acknowledge each job of an ordered partition, in order");
     if (this.ownAck === "none" || this.ownAck === "tried") this.ownAck = state;
+  }
+
+  #refuseAck(detail: string): never {
+    const message = `the ack of job ${this.id} would also complete job ${this.#previous?.id}, ${detail}`;
+    const error = new TransactionError(message, "ack_rejected");
+    this.fail(error);
+    throw error;
   }
 
   #checkMayAck(): void {
     if (this.#abandoned) throw this.#abandoned;
-    if (this.blocked)
-      throw new RegentError(`job ${this.id} cannot be acknowledged, because it or an earlier job of its partition has failed`);
+    if (!this.blocked) return;
+    const message = `job ${this.id} cannot be acknowledged, because it or an earlier job of its partition has failed`;
+    throw new TransactionError(message, "ack_rejected");
   }
 }

@@ -1,6 +1,6 @@
-import type { Execute } from "./connection.js";
+import { selectText, type Execute } from "./connection.js";
 import { encode } from "./json.js";
-import type { Delivery } from "./lease.js";
+import type { Delivery, Lane } from "./lease.js";
 import type { Message } from "./message.js";
 
 // The parameters are text, because drivers differ in how they encode JSON, arrays and large integers.
@@ -8,6 +8,20 @@ const PUSH = "SELECT queen.push(m->>0, m->>1, m->>2, m->>3, m->4) FROM jsonb_arr
 const CANCEL = "SELECT queen.cancel_timer($1::text, $2::text)";
 const ACK = "SELECT queen.ack_offset($1::text, $2::text, $3::text::bigint)";
 const ACK_BY_ID = "SELECT queen.ack($1::text, $2::text, partition_id => $3::text)";
+
+export const UNDECIDED = "undecided";
+export const ROLLED_BACK = "rolled back";
+// The setting lists this transaction's latest ack of each partition. Unlike a transaction id, it also rolls back with a savepoint.
+const ACK_AFTER = `SELECT CASE
+    WHEN earlier IS NULL OR strpos(marks, earlier_mark) > 0 OR pg_xact_status(earlier) = 'committed'
+    THEN (ARRAY[
+      pg_current_xact_id()::text,
+      queen.ack_offset($1::text, $2::text, $3::text::bigint)::text,
+      set_config('regent_client.acks', concat(replace(marks, earlier_mark, ''), $4::text), true)])[1]
+    WHEN earlier <> pg_current_xact_id() AND pg_xact_status(earlier) <> 'aborted' THEN '${UNDECIDED}'
+    ELSE '${ROLLED_BACK}'
+  END AS outcome
+  FROM (SELECT nullif($5::text, '')::xid8, $6::text, current_setting('regent_client.acks', true)) given (earlier, earlier_mark, marks)`;
 
 export async function pushInTransaction(execute: Execute, messages: Message[]): Promise<void> {
   const rows = messages.map(({ queue, partition, payload, transactionId, headers, delayMs, deliverAt, key }) => {
@@ -24,4 +38,14 @@ export async function cancelInTransaction(execute: Execute, queue: string, key: 
 export async function ackInTransaction(execute: Execute, { leaseId, transactionId, partitionId, offset }: Delivery): Promise<void> {
   if (offset === undefined) await execute(ACK_BY_ID, [leaseId, transactionId, partitionId]);
   else await execute(ACK, [leaseId, partitionId, String(offset)]);
+}
+
+/**
+ * Acknowledges a job of an ordered batch, provided that the previous job's ack, which ran in the transaction `earlier`, stands.
+ * Returns the id of the current transaction, `ROLLED_BACK`, or `UNDECIDED` while the earlier transaction is open.
+ */
+export function ackAfter(execute: Execute, { deliveries }: Lane, index: number, earlier = ""): Promise<string> {
+  const { leaseId, partitionId, offset } = deliveries[index] as Delivery;
+  const mark = (at: number) => (deliveries[at] && deliveries[at + 1] ? `<${partitionId} ${deliveries[at].offset}>` : "");
+  return selectText(execute, ACK_AFTER, [leaseId, partitionId, String(offset), mark(index), earlier, mark(index - 1)]);
 }

@@ -25,6 +25,20 @@ export function ormScenarios(name, transact, pools) {
     await s.until(async () => (await admin.request("GET", `/api/v1/timers/${s.name}`)).rows.map((row) => row.timerKey).join() === "kept");
   });
 
+  scenario(`${name}: an ack in a batch completes no job whose transaction rolled back`, async (s) => {
+    const committed = [];
+    const run = async (job) => {
+      await transact((connection) => job.ack(connection).then(() => assert.ok(job.id !== "a3" || job.attempt > 1)));
+      committed.push(job.id);
+    };
+    await s.push("a1", "a2", "a3", "a4");
+    const handler = async (jobs) => {
+      for (const job of jobs) await run(job).catch(() => {});
+    };
+    await s.workBatch(handler, { untilEmpty: true });
+    assert.deepEqual([committed, s.warned(/job a[12] of/)], [["a1", "a2", "a3", "a4"], 0]);
+  });
+
   scenario(`${name}: pools are refused`, async (s) => {
     for (const connection of pools) await assert.rejects(s.queue.push(1, { connection }), /is a pool/);
   });

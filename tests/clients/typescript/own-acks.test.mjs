@@ -84,6 +84,54 @@ describe("acks from SQL", { concurrency: true }, () => {
     assert.deepEqual(forwarded, ["a1", "a2", "a3"]);
   });
 
+  scenario("an ack in a batch completes no job whose savepoint rolled back", async (s) => {
+    const kept = [];
+    const run = async (job, client) => {
+      await client.query("SAVEPOINT job");
+      await job.ack(client);
+      assert.ok(job.id !== "a3" || job.attempt > 1);
+      kept.push(job.id);
+    };
+    const runAll = async (jobs, client) => {
+      for (const job of jobs) await run(job, client).catch(() => client.query("ROLLBACK TO job"));
+    };
+    await s.push("a1", "a2", "a3", "a4", "a5");
+    await s.workBatch((jobs) => transaction((client) => runAll(jobs, client)), { untilEmpty: true });
+    assert.deepEqual([kept, s.warned(/job a[12] of/)], [["a1", "a2", "a3", "a4", "a5"], 0]);
+  });
+
+  scenario("an ack in a batch waits to see whether the previous job's transaction commits", async (s) => {
+    const kept = [];
+    const run = async (job, client, acknowledged) => {
+      await job.ack(client).finally(acknowledged);
+      await sleep(200);
+      assert.ok(job.id !== "a2" || job.attempt > 1);
+      kept.push(job.id);
+    };
+    const handler = async (jobs) => {
+      const runs = [];
+      for (const job of jobs) await new Promise((next) => runs.push(transaction((client) => run(job, client, next)).catch(next)));
+      await Promise.all(runs);
+    };
+    await s.push("a1", "a2", "a3");
+    await s.workBatch(handler, { untilEmpty: true });
+    assert.deepEqual(kept, ["a1", "a2", "a3"]);
+  });
+
+  scenario("an ack in a batch completes no job whose ackAndPush failed, except for a duplicate", async (s) => {
+    const next = s.regent.queue(`${s.name}.2`);
+    const forward = (job) => job.ackAndPush(next.message(1, { id: job.id, headers: job.id === "a3" ? { "queen-x": "y" } : {} }));
+    await s.queue.declare({ retryLimit: 1 });
+    await next.push(1, { id: "a1" });
+    await s.push("a1", "a2", "a3", "a4");
+    s.workBatch(async (jobs) => {
+      const errors = [];
+      for (const job of jobs) await forward(job).catch((error) => error.reason === "duplicate" || errors.push(error));
+      if (errors.length > 0) throw errors[0];
+    });
+    await s.settle({ a3: /RequestError|TransactionError/ });
+  });
+
   scenario("a transaction that hangs after its ack holds up no other partition", async (s) => {
     const runs = [];
     const hang = (job) => transaction((client) => job.ack(client).then(() => s.until(() => runs.includes("b3"))), "ROLLBACK");
