@@ -330,6 +330,9 @@ fn tail_of(broker: &Broker, request: &PopRequest, part: &Delivered, lease: &str)
     tail.extend_from_slice(b",\"leaseId\":\"");
     tail.extend_from_slice(lease.as_bytes());
     json::string_after(&mut tail, b"\",\"consumerGroup\":", &request.group);
+    if matches!(request.scope, Scope::Labels(_)) {
+        json::string_after(&mut tail, b",\"queue\":", &part.span.queue.name);
+    }
     let attempt = if request.auto_ack { 1 } else { claimed.attempt };
     json::integer_after(&mut tail, b",\"deliveryAttempt\":", i64::from(attempt));
     tail.push(b'}');

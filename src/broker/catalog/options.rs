@@ -23,9 +23,10 @@ const IGNORED_MAX: usize = 64;
 const IGNORED_BYTES_MAX: usize = 128;
 
 /// The options that have an effect, each with its unit if it is a duration.
-const OPTIONS: [(&str, Option<Unit>); 27] = [
+const OPTIONS: [(&str, Option<Unit>); 28] = [
     ("namespace", None),
     ("task", None),
+    ("priority", None),
     ("leaseTime", Some(Unit::Seconds)),
     ("retryLimit", None),
     ("retryDelay", Some(Unit::Milliseconds)),
@@ -70,7 +71,6 @@ impl Ignored {
         let why = match name {
             "ttl" => "has no effect; to delete old messages, set retentionEnabled and retentionSeconds".to_owned(),
             "maxSize" => "has no effect; to limit the size of a queue, set maxStoredBytes".to_owned(),
-            "priority" => "has no effect; queues have no priorities".to_owned(),
             "queue" | "mode" => "was ignored; it belongs next to options, not inside it".to_owned(),
             _ if known.clone().any(|known| known == name) => {
                 is_misplaced.then(|| "was ignored; it belongs inside options".to_owned())?
@@ -423,11 +423,11 @@ mod tests {
     fn fields_without_an_effect_are_named_and_no_others() {
         let warnings = |body| parse(body).unwrap().ignored.into_iter().map(|field| field.warning).collect::<Vec<_>>();
         assert_eq!(
-            warnings(json!({"queue": "q", "task": "t", "retryLimit": 1, "options": {"retry_delay": 5, "priority": 1}})),
+            warnings(json!({"queue": "q", "task": "t", "retryLimit": 1, "options": {"retry_delay": 5, "ttl": 1}})),
             [
                 "retryLimit was ignored; it belongs inside options",
                 "retry_delay is unknown and was ignored; did you mean retryDelay?",
-                "priority has no effect; queues have no priorities",
+                "ttl has no effect; to delete old messages, set retentionEnabled and retentionSeconds",
             ]
         );
         // `OPTIONS` must match the parser. A missing entry would make a working option be reported as ignored, and an

@@ -11,11 +11,12 @@ use super::source::Source;
 use crate::broker::error::BrokerResult;
 use crate::broker::pop::{Attempt, EmptyPoll, PopPath, PopRequest, Popped};
 use crate::broker::ready::label_feed::Feed;
+use crate::broker::ready::label_order::Sweep;
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
 
 impl PopPath {
-    /// Leases messages round-robin from the queues with the pop's `namespace` or `task` tag, up to the pop's limits.
+    /// Leases messages of one priority from the queues with the pop's `namespace` or `task` tag, up to the pop's limits.
     pub(super) async fn attempt_labels(
         &self,
         request: &PopRequest,
@@ -36,31 +37,41 @@ impl PopPath {
         // The first queue that has messages decides the size of the batch.
         let mut messages = i64::MAX;
         claims.deadline.timeout = request.wait.then_some(deadline);
-        let mut gone = Vec::new();
-        for _ in 0..feed.ready() {
+        let (mut gone, mut sweep) = (Vec::new(), Sweep::default());
+        loop {
             let taken = i64::try_from(claims.spans.len()).unwrap_or(i64::MAX);
             if messages <= 0 || taken >= widest || claims.deadline.has_passed() {
                 break;
             }
-            let Some((group, conflating)) = feed.next_ready() else { break };
+            let Some(visit) = feed.visit_next(&mut sweep) else { break };
+            let (group, conflating) = (&visit.group, visit.conflating);
             let Some(queue) = Box::pin(self.queues.find_by_id(group.queue)).await? else {
                 feed.remove(group.queue);
                 continue;
             };
             // One lease covers only one kind of queue.
             if claims.spans.first().is_some_and(|span| span.queue.options.ordered != queue.options.ordered) {
-                feed.put_first(queue.id);
+                feed.put_back(&visit);
                 break;
             }
-            let batch = if conflating { sizes.batch } else { self.autopilot.sizes(request, &queue, &group).batch };
+            let batch = if conflating { sizes.batch } else { self.autopilot.sizes(request, &queue, group).batch };
             let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width(conflating) - taken };
             let claimer = self.leaser.claimer(request, &queue, lease_id, conflating);
-            let source = Source { request, queue: &queue, group: &group };
+            let source = Source { request, queue: &queue, group };
             let claimed = self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut claims).await;
-            group.settle_listing(&feed);
+            let is_served = claims.spans.last().is_some_and(|span| span.group == group.id);
+            // A failure counts too, so that a queue whose pops always fail leaves the relief pops to the others.
+            if is_served || claimed.is_err() {
+                feed.note_served(&mut sweep);
+            }
+            // An unordered queue looks empty while the next pop leases from its only partition. If it were unlisted
+            // then, further pops would take messages of a lower priority.
+            if !is_served || queue.options.ordered || !feed.has_priorities() {
+                group.settle_listing(&feed);
+            }
             claimed?;
             if claims.is_before_suspect {
-                feed.put_first(queue.id);
+                feed.put_back(&visit);
             }
             if budget.messages < messages.min(batch) {
                 messages = budget.messages;

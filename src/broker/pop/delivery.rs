@@ -73,7 +73,10 @@ impl Delivered {
 
 /// Estimates the size of the pop response, in bytes.
 pub fn response_bytes(delivered: &[Delivered], group: &str) -> usize {
-    let names = |part: &Delivered| escaped_len(&part.span.claimed.name) + escaped_len(group);
+    // The messages of a pop by label name their queue.
+    let names = |part: &Delivered| {
+        escaped_len(&part.span.claimed.name) + escaped_len(&part.span.queue.name) + escaped_len(group)
+    };
     delivered.iter().map(|part| part.bytes + part.hashes.len() * (MESSAGE_BYTES + names(part))).sum()
 }
 

@@ -123,8 +123,8 @@ impl Discovery {
             .store
             .find_queues_by_label(labels.tenant, labels.namespace.as_deref(), labels.task.as_deref())
             .await?;
-        queues.iter().for_each(|queue| inner.queues.label_changes().note_loaded(*queue));
-        let feed = Arc::new(Feed::new(key.0.clone(), key.1.clone(), queues));
+        queues.iter().for_each(|(queue, _)| inner.queues.label_changes().note_loaded(*queue));
+        let feed = Arc::new(Feed::new(key.0.clone(), key.1.clone(), &queues));
         feed.used(now);
         inner.feeds.insert(key, feed.clone());
         Ok(feed)

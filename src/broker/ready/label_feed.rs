@@ -1,7 +1,7 @@
 //! Supports pops that select queues by their `namespace` or `task` option instead of by name. For one consumer group, a
 //! [`Feed`] tracks the matching queues, which of them may have messages, and the waiting pops.
 //!
-//! Pops visit the queues that may have messages in round-robin order.
+//! Pops visit the queues that may have messages by priority, and otherwise in round-robin order (`label_order.rs`).
 //!
 //! **Lock order.** A [`ReadyGroup`] calls a [`Feed`] while it holds its own lock. A `Feed` must therefore never call a
 //! `ReadyGroup` or the `ReadyIndex` while it holds the `Feed`'s lock.
@@ -9,6 +9,7 @@
 //! A partition is marked as ready and its queue is added to the feed under one lock, so a concurrent pop either finds
 //! the queue or is woken.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 
 use super::ReadyGroup;
 use super::group::Listener;
+use super::label_order::{LabelOrder, Position, Rank, Sweep};
 use super::waiter::Waiter;
 use crate::broker::catalog::groups::Policy;
 use crate::ids::QueueId;
@@ -39,10 +41,11 @@ pub struct Feed {
 struct State {
     registered: HashMap<QueueId, RegisteredQueue>,
     /// The matching queues on which the consumer group must still be registered.
-    pending: BTreeSet<QueueId>,
-    /// The registered queues that may have messages, keyed by their position in the round-robin order.
-    ready: BTreeMap<i64, QueueId>,
-    last_position: i64,
+    pending: BTreeSet<(Rank, QueueId)>,
+    /// The priorities of the matching queues, except those that are 0.
+    priorities: HashMap<QueueId, i32>,
+    /// The registered queues that may have messages.
+    ready: LabelOrder,
     conflating: usize,
     waiters: BTreeMap<u64, Arc<Waiter>>,
 }
@@ -51,12 +54,25 @@ struct State {
 struct RegisteredQueue {
     group: Arc<ReadyGroup>,
     conflating: bool,
-    position: Option<i64>,
+}
+
+/// A queue that a pop tries.
+#[derive(Debug)]
+pub struct Visit {
+    pub group: Arc<ReadyGroup>,
+    /// Whether the consumer group uses conflation on this queue.
+    pub conflating: bool,
+    position: Position,
 }
 
 impl Feed {
-    pub fn new(labels: Labels, group: String, queues: impl IntoIterator<Item = QueueId>) -> Feed {
-        let state = State { pending: queues.into_iter().collect(), ..State::default() };
+    /// `queues` has each matching queue with its priority.
+    pub fn new(labels: Labels, group: String, queues: &[(QueueId, i32)]) -> Feed {
+        let state = State {
+            pending: queues.iter().map(|(queue, priority)| (Reverse(*priority), *queue)).collect(),
+            priorities: queues.iter().copied().filter(|(_, priority)| *priority != 0).collect(),
+            ..State::default()
+        };
         Feed {
             labels,
             group,
@@ -66,20 +82,31 @@ impl Feed {
         }
     }
 
-    /// Handles a new queue, or a change of a queue's `namespace` or `task` option. The queue is added if it matches
-    /// this feed's filter, and removed otherwise.
+    /// Handles a new queue, or a change of a queue's `namespace`, `task` or `priority` option. The queue is added if it
+    /// matches this feed's filter, and removed otherwise.
     pub fn labelled(&self, change: &LabelChange) {
         let (queue, mut state) = (change.queue, self.state.lock());
         if !self.labels.matches(change) {
-            state.remove(queue);
-        } else if !state.registered.contains_key(&queue) && state.pending.insert(queue) {
+            return state.forget(queue);
+        }
+        let was_pending = state.remove_pending(queue);
+        match change.priority {
+            0 => state.priorities.remove(&queue),
+            priority => state.priorities.insert(queue, priority),
+        };
+        let rank = state.rank(queue);
+        if state.registered.contains_key(&queue) {
+            return state.ready.set_rank(queue, rank);
+        }
+        state.pending.insert((rank, queue));
+        if !was_pending {
             state.wake_one();
         }
     }
 
-    /// Returns up to `count` matching queues on which the consumer group must still be registered.
+    /// Returns up to `count` matching queues on which the consumer group must still be registered, highest priority first.
     pub fn pending(&self, count: usize) -> Vec<QueueId> {
-        self.state.lock().pending.iter().take(count).copied().collect()
+        self.state.lock().pending.iter().take(count).map(|(_, queue)| *queue).collect()
     }
 
     pub fn has_pending(&self) -> bool {
@@ -91,11 +118,11 @@ impl Feed {
     pub fn add_registered(self: &Arc<Feed>, queue: QueueId, group: Arc<ReadyGroup>, conflating: bool) {
         {
             let mut state = self.state.lock();
-            if !state.pending.remove(&queue) {
+            if !state.remove_pending(queue) {
                 return;
             }
             state.conflating += usize::from(conflating);
-            state.registered.insert(queue, RegisteredQueue { group: group.clone(), conflating, position: None });
+            state.registered.insert(queue, RegisteredQueue { group: group.clone(), conflating });
         }
         let listener: Arc<dyn Listener> = self.clone();
         group.listen(Arc::downgrade(&listener));
@@ -103,7 +130,7 @@ impl Feed {
 
     /// Removes a queue that no longer exists.
     pub fn remove(&self, queue: QueueId) {
-        self.state.lock().remove(queue);
+        self.state.lock().forget(queue);
     }
 
     /// Returns the number of queues that may have messages.
@@ -111,35 +138,32 @@ impl Feed {
         self.state.lock().ready.len()
     }
 
-    /// Returns the consumer group's state on the next queue that may have messages, and whether the group uses
-    /// conflation there. The queue moves to the end of the round-robin order.
-    pub fn next_ready(&self) -> Option<(Arc<ReadyGroup>, bool)> {
-        let state = &mut *self.state.lock();
-        let (_, queue) = state.ready.pop_first()?;
-        let registered = state.registered.get_mut(&queue)?;
-        state.last_position += 1;
-        registered.position = Some(state.last_position);
-        state.ready.insert(state.last_position, queue);
-        Some((registered.group.clone(), registered.conflating))
+    pub fn has_priorities(&self) -> bool {
+        !self.state.lock().priorities.is_empty()
     }
 
-    /// Moves a queue that may have messages to the start of the round-robin order.
-    pub fn put_first(&self, queue: QueueId) {
-        let state = &mut *self.state.lock();
-        let first = state.ready.keys().next().map_or(0, |position| position - 1);
-        if let Some(position) = state.registered.get_mut(&queue).and_then(|registered| registered.position.as_mut()) {
-            state.ready.remove(&std::mem::replace(position, first));
-            state.ready.insert(first, queue);
-        }
+    /// Returns the next queue that the pop should try. The queue moves to the end of the round-robin order.
+    pub fn visit_next(&self, sweep: &mut Sweep) -> Option<Visit> {
+        let mut state = self.state.lock();
+        let (queue, position) = state.ready.visit_next(sweep)?;
+        let registered = state.registered.get(&queue)?;
+        Some(Visit { group: registered.group.clone(), conflating: registered.conflating, position })
+    }
+
+    /// Records that the pop has got messages from the queue that it visited last.
+    pub fn note_served(&self, sweep: &mut Sweep) {
+        self.state.lock().ready.note_served(sweep);
+    }
+
+    /// Lets a visited queue keep its turn.
+    pub fn put_back(&self, visit: &Visit) {
+        self.state.lock().ready.put_back(visit.group.queue, visit.position);
     }
 
     /// Records that a queue has no messages to deliver. The caller must hold the [`ReadyGroup`]'s lock, so that a
     /// concurrent push is not missed.
     pub fn unlist(&self, queue: QueueId) {
-        let state = &mut *self.state.lock();
-        if let Some(position) = state.registered.get_mut(&queue).and_then(|registered| registered.position.take()) {
-            state.ready.remove(&position);
-        }
+        self.state.lock().ready.unlist(queue);
     }
 
     /// Returns the conflation setting (deliver only the newest message) to report in a response. `declared` is the
@@ -200,38 +224,48 @@ impl Listener for Feed {
     }
 
     fn became_ready(&self, queue: QueueId) {
-        let state = &mut *self.state.lock();
-        let Some(registered) = state.registered.get_mut(&queue) else { return };
-        if registered.position.is_none() {
-            state.last_position += 1;
-            registered.position = Some(state.last_position);
-            state.ready.insert(state.last_position, queue);
+        let mut state = self.state.lock();
+        if state.registered.contains_key(&queue) {
+            let rank = state.rank(queue);
+            state.ready.list(queue, rank);
+            state.wake_one();
         }
-        state.wake_one();
     }
 
     fn went_away(&self, queue: QueueId) {
         let mut state = self.state.lock();
         if state.remove(queue) {
-            state.pending.insert(queue);
+            let rank = state.rank(queue);
+            state.pending.insert((rank, queue));
             state.wake_one();
         }
     }
 }
 
 impl State {
-    /// Removes a queue, and returns whether it was present.
+    fn rank(&self, queue: QueueId) -> Rank {
+        Reverse(self.priorities.get(&queue).copied().unwrap_or(0))
+    }
+
+    fn remove_pending(&mut self, queue: QueueId) -> bool {
+        self.pending.remove(&(self.rank(queue), queue))
+    }
+
+    /// Removes a queue but keeps its priority, and returns whether it was present.
     fn remove(&mut self, queue: QueueId) -> bool {
-        let Some(registered) = self.registered.remove(&queue) else { return self.pending.remove(&queue) };
+        let Some(registered) = self.registered.remove(&queue) else { return self.remove_pending(queue) };
         self.conflating -= usize::from(registered.conflating);
-        if let Some(position) = registered.position {
-            self.ready.remove(&position);
-        }
+        self.ready.unlist(queue);
         true
     }
 
+    fn forget(&mut self, queue: QueueId) {
+        self.remove(queue);
+        self.priorities.remove(&queue);
+    }
+
     fn is_idle(&self) -> bool {
-        self.ready.is_empty() && self.pending.is_empty()
+        self.ready.len() == 0 && self.pending.is_empty()
     }
 
     fn wake_one(&mut self) {
@@ -251,7 +285,7 @@ mod tests {
 
     fn feed(queues: i32) -> Arc<Feed> {
         let labels = Labels { tenant: TenantId::DEFAULT, namespace: Some("ns".into()), task: None };
-        Arc::new(Feed::new(labels, "g".into(), (0..queues).map(QueueId)))
+        Arc::new(Feed::new(labels, "g".into(), &(0..queues).map(|queue| (QueueId(queue), 0)).collect::<Vec<_>>()))
     }
 
     fn registered(feed: &Arc<Feed>, queue: i32) -> Arc<ReadyGroup> {
@@ -263,12 +297,12 @@ mod tests {
 
     fn labelled(feed: &Feed, queue: i32, namespace: &str, task: &str) {
         let (queue, tenant) = (QueueId(queue), TenantId::DEFAULT);
-        feed.labelled(&LabelChange { queue, tenant, namespace: namespace.into(), task: task.into() });
+        feed.labelled(&LabelChange { queue, tenant, namespace: namespace.into(), task: task.into(), priority: 0 });
     }
 
     /// Imitates a pop by taking one partition from the next queue that has messages.
     fn visit(feed: &Feed) -> Option<i32> {
-        let (group, _) = feed.next_ready()?;
+        let group = feed.visit_next(&mut Sweep::default())?.group;
         let taken = group.state().take(1);
         group.settle_listing(feed);
         (!taken.is_empty()).then_some(group.queue.0)
@@ -323,6 +357,18 @@ mod tests {
         assert_eq!(feed.pending(9), [QueueId(0)]);
         feed.add_registered(QueueId(0), group, false);
         assert_eq!(visit(&feed), Some(0));
+    }
+
+    #[test]
+    fn urgent_queues_are_registered_first_and_keep_their_priority() {
+        let feed = feed(3);
+        let (namespace, task) = ("ns".into(), String::new());
+        feed.labelled(&LabelChange { queue: QueueId(2), tenant: TenantId::DEFAULT, namespace, task, priority: 5 });
+        assert_eq!(feed.pending(9), [2, 0, 1].map(QueueId));
+        registered(&feed, 2).state().close();
+        assert_eq!(feed.pending(9), [2, 0, 1].map(QueueId));
+        feed.remove(QueueId(2));
+        assert_eq!((feed.pending(9), feed.has_priorities()), (vec![QueueId(0), QueueId(1)], false));
     }
 
     #[test]

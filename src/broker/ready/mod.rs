@@ -54,6 +54,7 @@ pub mod gathering;
 pub mod group;
 pub mod hand_over;
 pub mod label_feed;
+pub mod label_order;
 mod named;
 mod new_names;
 pub mod parking;

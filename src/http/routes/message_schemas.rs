@@ -81,6 +81,7 @@ const MESSAGE: Schema = component(
         required("partition", TEXT, "Name of the partition"),
         required("leaseId", TEXT, "Identifies the lease in an ack; empty with `autoAck`"),
         required("consumerGroup", TEXT, "The consumer group"),
+        optional("queue", TEXT, "In a pop by namespace or task: the queue of the message"),
         required("deliveryAttempt", INTEGER, "Number of this delivery attempt, starting at 1"),
         optional("offset", INTEGER, "With `details`: the position of the message in its partition"),
         optional(

@@ -84,7 +84,7 @@ const STORED_OPTIONS: Schema = component(
             between(60, 31_536_000),
             "Minimum retention in seconds while `retentionSinkHold` is set; default 604800",
         ),
-        required("priority", INTEGER, "Stored for compatibility; has no effect"),
+        required("priority", INTEGER, "A pop by namespace or task serves the queues with the highest priority first"),
         required("ttl", INTEGER, "Stored for compatibility; has no effect"),
         required("maxSize", INTEGER, "Stored for compatibility; has no effect"),
     ],

@@ -20,6 +20,7 @@ pub struct LabelChange {
     pub tenant: TenantId,
     pub namespace: String,
     pub task: String,
+    pub priority: i32,
 }
 
 impl LabelPosition {
@@ -63,11 +64,11 @@ impl Store {
     /// No change is missed, because the bookmark never passes an open transaction. Rows with a transaction id in the
     /// future, which a restored dump can contain, are ignored.
     pub async fn label_changes(&self, since: &LabelPosition) -> StoreResult<(LabelPosition, Vec<LabelChange>)> {
-        type Row = (String, Option<i32>, Option<Uuid>, Option<String>, Option<String>);
+        type Row = (String, Option<i32>, Option<Uuid>, Option<String>, Option<String>, Option<i32>);
         let rows: Vec<Row> = sqlx::query_as(
-            "SELECT pg_snapshot_xmin(pg_current_snapshot())::text AS position, q.id, q.tenant, q.namespace, q.task \
+            "SELECT pg_snapshot_xmin(pg_current_snapshot())::text AS position, q.* \
              FROM (SELECT 1) one LEFT JOIN ( \
-               SELECT id, tenant, namespace, task FROM queen.queues \
+               SELECT id, tenant, namespace, task, priority FROM queen.queues \
                WHERE labelled_by >= $1::text::xid8 \
                  AND labelled_by < pg_snapshot_xmax(pg_current_snapshot())) q ON true",
         )
@@ -77,36 +78,38 @@ impl Store {
         .await?;
         let mut position = since.clone();
         let mut changes = Vec::new();
-        for (xmin, id, tenant, namespace, task) in rows {
+        for (xmin, id, tenant, namespace, task, priority) in rows {
             position = LabelPosition(xmin);
             if let (Some(id), Some(tenant), Some(namespace), Some(task)) = (id, tenant, namespace, task) {
-                changes.push(LabelChange { queue: QueueId(id), tenant: TenantId(tenant), namespace, task });
+                let priority = priority.unwrap_or(0);
+                changes.push(LabelChange { queue: QueueId(id), tenant: TenantId(tenant), namespace, task, priority });
             }
         }
         Ok((position, changes))
     }
 
-    /// Finds the tenant's queues whose `namespace` and `task` options have these values. At least one must be given.
+    /// Finds the tenant's queues whose `namespace` and `task` options have these values, and returns each with its
+    /// priority. At least one value must be given.
     pub async fn find_queues_by_label(
         &self,
         tenant: TenantId,
         namespace: Option<&str>,
         task: Option<&str>,
-    ) -> StoreResult<Vec<QueueId>> {
-        let of_tenant = |sql: &'static str| sqlx::query_scalar::<_, i32>(sql).bind(tenant.0);
+    ) -> StoreResult<Vec<(QueueId, i32)>> {
+        let of_tenant = |sql: &'static str| sqlx::query_as::<_, (i32, i32)>(sql).bind(tenant.0);
         // Each combination of filters has its own query. One query with optional filters would scan the whole index.
         let query = match (namespace, task) {
             (Some(_), None) => {
-                of_tenant("SELECT id FROM queen.queues WHERE tenant = $1 AND namespace = $2").bind(namespace)
+                of_tenant("SELECT id, priority FROM queen.queues WHERE tenant = $1 AND namespace = $2").bind(namespace)
             }
             (Some(_), Some(_)) => {
-                of_tenant("SELECT id FROM queen.queues WHERE tenant = $1 AND namespace = $2 AND task = $3")
+                of_tenant("SELECT id, priority FROM queen.queues WHERE tenant = $1 AND namespace = $2 AND task = $3")
                     .bind(namespace)
                     .bind(task)
             }
-            (None, _) => of_tenant("SELECT id FROM queen.queues WHERE tenant = $1 AND task = $2").bind(task),
+            (None, _) => of_tenant("SELECT id, priority FROM queen.queues WHERE tenant = $1 AND task = $2").bind(task),
         };
-        let ids: Vec<i32> = query.fetch_all(&self.pool).timed("finding queues by label").await?;
-        Ok(ids.into_iter().map(QueueId).collect())
+        let rows = query.fetch_all(&self.pool).timed("finding queues by label").await?;
+        Ok(rows.into_iter().map(|(id, priority)| (QueueId(id), priority)).collect())
     }
 }

@@ -19,6 +19,8 @@ pub struct Message {
     pub partition: String,
     pub lease_id: String,
     pub consumer_group: String,
+    /// Present in a pop by label.
+    pub queue: Option<String>,
     pub delivery_attempt: i64,
     /// These are present with `details=true`.
     pub offset: Option<i64>,

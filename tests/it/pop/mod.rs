@@ -18,6 +18,7 @@ mod lease;
 mod long_poll;
 mod order;
 mod parameters;
+mod priorities;
 mod redelivery;
 mod response;
 mod resting;

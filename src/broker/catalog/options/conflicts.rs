@@ -49,6 +49,12 @@ pub fn early_expiry(options: &QueueOptions) -> Option<String> {
     })
 }
 
+/// Returns a warning if no pop by label can select a queue that has a `priority`.
+pub fn idle_priority(options: &QueueOptions) -> Option<String> {
+    let is_idle = options.priority != 0 && options.namespace.is_empty() && options.task.is_empty();
+    is_idle.then(|| "priority has no effect until you set namespace or task, and pop by it".to_owned())
+}
+
 /// Returns a warning if `retryBackoff` has no delay to multiply.
 pub fn idle_backoff(options: &QueueOptions) -> Option<String> {
     let is_idle = options.retry_delay <= 0 && options.retry_backoff.0 > 1.0;
