@@ -1,4 +1,5 @@
 import { Http, type HttpOptions } from "./http.js";
+import { encode } from "./json.js";
 import { Log, type Logger } from "./log.js";
 import { Outbox, outboxes } from "./outbox.js";
 import { Queue } from "./queue.js";
@@ -42,6 +43,6 @@ export class Regent {
   /** Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429. */
   async request<R = unknown>(method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE", path: `/${string}`, body?: unknown): Promise<R> {
     if (!path.startsWith("/")) throw new TypeError("path must start with /");
-    return this.#http.send(method, path, JSON.stringify(body), { idempotent: method === "GET" });
+    return this.#http.send(method, path, body === undefined ? undefined : encode(body), { idempotent: method === "GET" });
   }
 }

@@ -6,6 +6,24 @@ const SEPARATOR = "; caused by ";
 
 /** Describes an error with its causes, in a form that the broker can store. */
 export function errorText(thrown: unknown): string {
+  return orUnprintable(() => textWithCauses(thrown));
+}
+
+/** Describes an error with its stack, for the log. */
+export function errorDetails(thrown: unknown): string {
+  return orUnprintable(() => inspect(thrown));
+}
+
+/** An error's getters are the application's code. If one throws, the job must still fail alone. */
+function orUnprintable(describe: () => string): string {
+  try {
+    return describe();
+  } catch {
+    return "an error that cannot be printed";
+  }
+}
+
+function textWithCauses(thrown: unknown): string {
   const errors = new Set([thrown]);
   for (const error of errors) {
     for (const cause of causesOf(error)) if (cause != null && errors.size < ERRORS_MAX) errors.add(cause);

@@ -34,6 +34,7 @@ export interface PushResult {
 }
 
 export const ORIGINAL_ID_HEADER = "queen-original-transaction-id";
+const BROKER_HEADERS = [ORIGINAL_ID_HEADER, "queen-only-group", "queen-send"];
 export const MESSAGE_OPTIONS = ["partition", "id", "headers", "delayMs", "runAt", "key"] satisfies (keyof MessageOptions)[];
 
 export function createMessage<T>(queue: string, payload: T, options: MessageOptions, commonHeaders?: Record<string, string>): Message<T> {
@@ -46,17 +47,17 @@ export function createMessage<T>(queue: string, payload: T, options: MessageOpti
     transactionId: id || uuidV7(),
     payload,
     partition,
-    headers: withoutReplayHeaders(commonHeaders ? { ...commonHeaders, ...options.headers } : options.headers),
+    headers: withoutBrokerHeaders(commonHeaders ? { ...commonHeaders, ...options.headers } : options.headers),
     delayMs: delayMs && delayMs > 0 ? delayMs : undefined,
     ...(runAt && { deliverAt: runAt.toISOString() }),
     ...(key && { key }),
   };
 }
 
-/** The broker refuses these headers in a push, so a handler that passes `job.headers` on would fail after every replay. */
-function withoutReplayHeaders(headers: Message["headers"]): Message["headers"] {
-  if (!headers?.[ORIGINAL_ID_HEADER]) return headers;
-  return Object.fromEntries(Object.entries(headers).filter(([name]) => name !== ORIGINAL_ID_HEADER && name !== "queen-only-group"));
+/** The broker refuses these headers in a push, so a handler that passes `job.headers` on would fail for jobs from a replay or SQS. */
+export function withoutBrokerHeaders(headers: Message["headers"]): Message["headers"] {
+  if (!headers || BROKER_HEADERS.every((name) => headers[name] === undefined)) return headers;
+  return Object.fromEntries(Object.entries(headers).filter(([name]) => !BROKER_HEADERS.includes(name)));
 }
 
 export function checkPayload(payload: unknown): void {

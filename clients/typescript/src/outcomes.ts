@@ -1,6 +1,6 @@
-import { inspect } from "node:util";
 import { INTERRUPTED, nackFor, NOT_STARTED, type Acks, type Nack, type Verdict } from "./acks.js";
 import type { WorkerContext } from "./context.js";
+import { errorDetails } from "./error-text.js";
 import { RegentError } from "./errors.js";
 import type { RunningJob } from "./job.js";
 import { isRetry, type Lane } from "./lease.js";
@@ -33,7 +33,7 @@ export class Outcomes {
     // The broker may hold the lease a moment longer. An ack would then keep the loss from counting towards maxDeliveries.
     if (interrupted && performance.now() > lane.lease.expiresAt) return;
     const nack = interrupted ? INTERRUPTED : this.#nack(job, failure?.error);
-    if (nack.error && failure !== this.#logged) this.#warn(job, inspect(failure?.error));
+    if (nack.error && failure !== this.#logged) this.#warn(job, errorDetails(failure?.error));
     this.#logged = failure;
     const outcome = { ...nack, started: this.#started(job) };
     if (job.ownAck === "none") this.acks.add(lane, job.delivery, outcome);

@@ -2,7 +2,15 @@ import type { Connection } from "./connection.js";
 import { batchHandler, singleHandler } from "./handler.js";
 import type { Http } from "./http.js";
 import type { BatchJob, DeliveredJob } from "./job.js";
-import { checkKey, checkPayload, MESSAGE_OPTIONS, type Message, type MessageOptions, type PushResult } from "./message.js";
+import {
+  checkKey,
+  checkPayload,
+  MESSAGE_OPTIONS,
+  withoutBrokerHeaders,
+  type Message,
+  type MessageOptions,
+  type PushResult,
+} from "./message.js";
 import type { Outbox } from "./outbox.js";
 import { hasField } from "./responses.js";
 import { timerPayload } from "./timers.js";
@@ -95,7 +103,7 @@ export class Queue<T = unknown> {
     checkPayload(data);
     this.http.log.unknownOptions("schedule", options, ["timeZone", "partition", "headers"]);
     const { timeZone, partition, headers } = options;
-    const message = { txn: name, payload: timerPayload(data), partition, headers };
+    const message = { txn: name, payload: timerPayload(data), partition, headers: withoutBrokerHeaders(headers) };
     await this.outbox.changeSchedule({ op: "schedule", queue: this.name, timerKey: name, ...message, repeat: { cron, timeZone } });
   }
 

@@ -24,7 +24,7 @@ export function field(body: unknown, name: string): unknown {
 /** Returns the parsed body, or undefined if there is none. Throws an `UnavailableError` if the request is worth repeating. */
 export function readResponse(request: string, reply: Reply, { purpose, accepts }: Expectation): unknown {
   const { status } = reply;
-  const body = parse(reply, purpose === "work" ? decode : JSON.parse);
+  const body = parse(reply, purpose === "push" ? JSON.parse : decode);
   if (status < 300 && (accepts?.(body) ?? true)) return body;
 
   const message = `${request}: HTTP ${status}${status < 300 ? ", but not from a broker" : ""}: ${reply.text.slice(0, 1000)}`;

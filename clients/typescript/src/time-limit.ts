@@ -21,7 +21,7 @@ export class TimeLimit {
     const running = Promise.resolve(handler());
     const ended = running.catch(() => undefined);
     if (await endsWithin(ended, deadline - performance.now())) return void (await running);
-    const error = new JobTimeoutError(`the handler exceeded its time limit of ${this.seconds} seconds`);
+    const error = new JobTimeoutError(`the handler timed out at its time limit of ${this.seconds} seconds`);
     const failure = { error };
     for (const job of jobs) {
       job.failure ??= failure;

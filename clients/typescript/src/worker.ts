@@ -32,6 +32,9 @@ export class Worker implements WorkerContext {
   readonly #renewals = new Renewals(this);
   #freeSlots: number;
   #polledAt = 0;
+  #tickedAt = 0;
+  /** The longest time since the latest pop began in which the process was frozen or its event loop blocked. */
+  #stallMs = 0;
   #stoppedAt: number | undefined;
   #batchTimer: NodeJS.Timeout | undefined;
   #wake: (() => void) | undefined;
@@ -115,7 +118,8 @@ export class Worker implements WorkerContext {
       if (batch === 0) continue;
       // A job that was unfinished when the pop began can hide the rest of its partition, or push further jobs.
       const wasIdle = this.#idle;
-      this.#polledAt = performance.now();
+      this.#polledAt = this.#tickedAt = performance.now();
+      this.#stallMs = 0;
       const popped = await pops.next(batch, this.#polling.signal);
       if (popped?.deliveries.length !== batch) this.#pace.decay();
       if (popped) this.#accept(popped.lease, popped.deliveries);
@@ -135,6 +139,9 @@ export class Worker implements WorkerContext {
   #accept(lease: Lease, deliveries: Delivery[]): void {
     const lanes = lease.split(deliveries);
     const ambiguous = hasRepeatedIds(deliveries);
+    this.#measureStall(lease.receivedAt);
+    // The response may have lain unread while the lease expired. Its jobs then start only after a renewal has succeeded.
+    if (this.#stallMs > lease.durationMs / 2) lease.renewAt = -Infinity;
     this.#renewals.add(lease);
     this.#backlog.flush = lease.ordered && this.#pace.singles > 0;
     this.#pace.ordered = lease.ordered;
@@ -176,8 +183,14 @@ export class Worker implements WorkerContext {
     for (const lane of lanes) this.#acks.add(lane, lane.deliveries[0], NOT_STARTED);
   }
 
+  #measureStall(now: number): void {
+    this.#stallMs = Math.max(this.#stallMs, now - this.#tickedAt - TICK_MS);
+    this.#tickedAt = now;
+  }
+
   #tick(): void {
     const now = performance.now();
+    this.#measureStall(now);
     // Waiting for a slow broker must not shrink the batches, which would load it even more.
     if (this.#freeSlots < this.settings.concurrency) this.#pace.decay();
     if (this.stopping && now - this.#polledAt > POP_GRACE_MS) this.#polling.abort();

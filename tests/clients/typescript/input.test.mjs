@@ -115,6 +115,27 @@ describe("payloads and options", { concurrency: true }, () => {
     assert.match(s.seen("pop")[0].path, /consumerGroup=g&/);
   });
 
+  scenario("request neither rounds a dead letter's ids, nor sends a value that JSON would lose", async (s) => {
+    const push = (payload) => s.regent.request("POST", "/api/v1/push", { items: [{ queue: s.name, payload }] });
+    await assert.rejects(push(new Set([1])), /Set/);
+    await push({ row: 2n ** 62n + 1n });
+    await s.work(() => assert.fail(), { untilEmpty: true });
+    const { messages } = await s.regent.request("GET", `/api/v1/dlq?queue=${s.name}`);
+    assert.deepEqual(messages[0].data, { row: 2n ** 62n + 1n });
+  });
+
+  scenario("an error that cannot be printed fails only its job", async (s) => {
+    await s.push("a1", "a2");
+    const unprintable = Object.defineProperty(new Error(), "message", { get: () => assert.fail("the response is closed") });
+    s.work((job) => job.id === "a2" || Promise.reject(unprintable));
+    await s.settle({ a1: /cannot be printed/ });
+  });
+
+  scenario("a job that was sent through SQS can pass its headers on", async (s) => {
+    await s.queue.push(1, { headers: { trace: "t", "queen-send": "{}" } });
+    assert.deepEqual((await s.receive(1))[0].headers, { trace: "t" });
+  });
+
   scenario("a replayed job can pass its headers on", async (s) => {
     await s.queue.declare({ retryLimit: 0 });
     await s.queue.push(1, { id: "a", headers: { trace: "t" } });

@@ -38,7 +38,7 @@ describe("time", { concurrency: true }, () => {
     await s.queue.declare({ retryLimit: 0 });
     await s.push("a-hangs", "a-listens", "a-next");
     s.work((job) => ({ "a-hangs": never, "a-listens": aborted })[(jobs[job.id] = job).id]?.(job), { timeoutSeconds: 0.2 });
-    await s.settle({ "a-hangs": /time limit/, "a-listens": /time limit/ });
+    await s.settle({ "a-hangs": /time limit/, "a-listens": /timed out/ });
     assert.equal(s.warned(/abandoned/), 1);
     await assert.rejects(jobs["a-hangs"].ackAndPush(), { name: "JobTimeoutError" });
     await assert.rejects(
@@ -93,6 +93,21 @@ describe("time", { concurrency: true }, () => {
     await s.until(() => events.length >= 5);
     await s.settle();
     assert.deepEqual(events.slice(0, 5), ["a", "lost", "b", "ended", "a"]);
+  });
+
+  onBothKinds("a frozen worker does not start a job whose lease expired before it read the pop", async (s) => {
+    const url = await s.proxy();
+    const child = s.spawn(`
+      await new Regent({ url: "${url}" }).queue(queue.name).work((job) => console.log(job.id), { group: "g", leaseSeconds: 3 })`);
+    await s.until(() => s.seen("pop").length > 0);
+    child.kill("SIGSTOP");
+    await s.push("a1");
+    await s.until(async () => (await s.depth()).processing === 1);
+    await s.receive(1);
+    child.kill("SIGCONT");
+    await s.push("a2");
+    await s.until(() => child.lines.includes("a2"));
+    assert.equal(child.lines[0], "a2");
   });
 
   onBothKinds("a job keeps its id through replays", async (s) => {
