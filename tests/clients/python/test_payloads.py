@@ -8,7 +8,7 @@ import unittest
 from collections.abc import Iterable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
 
 import pydantic
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, PlainSerializer, RootModel, SecretBytes, SecretStr, create_model
@@ -41,6 +41,31 @@ class Cart:
     total: int = field(default=0, init=False)
 
 
+class Level(enum.IntEnum):
+    HIGH = 1
+
+
+class Position(NamedTuple):
+    row: int
+    line: NewType("Checked", Line)
+
+
+class Shelf(TypedDict):
+    positions: dict[Level, Position | None]
+    weights: NotRequired[dict[float, tuple[int, int]]]
+
+
+T = TypeVar("T")
+
+
+@dataclass
+class Envelope(Generic[T]):
+    body: T
+    earlier: list[T]
+    line: "Line | None" = None
+    sender: "ImportedForTypeCheckers | None" = None  # noqa: F821
+
+
 FLAGS = Flags(written=1, Read=2, Both=3, z=4)
 
 
@@ -53,9 +78,9 @@ class Payloads(unittest.TestCase):
         self.regent = Regent("http://127.0.0.1")
         self.pushes = self.enterContext(capture_pushes(self.regent))
 
-    def received(self, value):
-        self.regent.queue("q", type(value)).push(value)
-        return parse(type(value), json.loads(encode(self.pushes[-1].data)))
+    def received(self, value, kind=None):
+        self.regent.queue("q", kind or type(value)).push(value)
+        return parse(kind or type(value), json.loads(encode(self.pushes[-1].data)))
 
     def test_aliases_stay_on_the_wire(self):
         self.assertEqual(json.loads(encode(FLAGS)), {"Written": 1, "read": 2, "Both": 3, "deep": 4})
@@ -68,6 +93,39 @@ class Payloads(unittest.TestCase):
         nested = model(dict[str, list[Line | Flags | None]], {"a": [FLAGS, None]})
         for value in (FLAGS, cart, Cart({}), revealed, nested, RootModel[list[Flags]]([FLAGS]), model(datetime, datetime.now())):
             self.assertEqual(repr(self.received(value)), repr(value))
+
+    def test_every_annotation_rebuilds_its_value(self):
+        line = Line(Size.LARGE)
+        shelf = Shelf(positions={Level.HIGH: Position(1, line)}, weights={0.5: (1, 2)})
+        for value, kind in ((shelf, Shelf), (Envelope(shelf, [shelf], line), Envelope[Shelf]), (line, Cart | Line)):
+            self.assertEqual(repr(self.received(value, kind)), repr(value))
+
+    def test_a_payload_never_arrives_as_another_class(self):
+        created, deleted = (make_dataclass(name, [("id", int)]) for name in ("Created", "Deleted"))
+        cat, dog = (create_model(name, name=(str, "Rex")) for name in ("Cat", "Dog"))
+        kitten = create_model("Kitten", __base__=cat, weeks=(int, 9))
+        for value, kind in (
+            (deleted(1), created | deleted),
+            ([deleted(1)], list[created]),
+            (dog(), cat | dog),
+            (kitten(), cat),
+            (model(cat | dog, dog()), None),
+            (model(dict[str, list[cat]], {"a": [kitten()]}), None),
+        ):
+            with self.subTest(value):
+                self.assertRaisesRegex(ValueError, "would arrive as a C", self.received, value, kind)
+
+    def test_a_producer_may_have_its_own_class(self):
+        class Page(BaseModel, Generic[T]):
+            rows: list[T]
+
+        newer = make_dataclass("Line", [("size", Size), ("colour", str)])
+        self.assertEqual(self.received(newer(Size.LARGE, "red"), Line), Line(Size.LARGE))
+        self.assertEqual(self.received(Page(rows=[1]), Page[int]).rows, [1])
+
+    def test_the_headers_of_a_job_from_sqs_can_be_passed_on(self):
+        self.regent.queue("q").push(1, headers={"queen-send": "{}", "colour": "red"})
+        self.assertEqual(self.pushes[0].headers, {"colour": "red"})
 
     def test_values_that_would_change_are_refused(self):
         @pydantic.dataclasses.dataclass

@@ -80,7 +80,7 @@ class BaseQueue(Generic[T]):
 
     def _checked(self, data: T) -> Any:
         # Without a payload type, a model may be meant only for readers in other languages.
-        sent = data if self._payload is None else checked(data)
+        sent = data if self._payload is None else checked(self._payload, data)
         return sent if self._client._capture is None else data
 
     def _messages(self, messages: Iterable[T | Message[T]]) -> list[Message[T]]:

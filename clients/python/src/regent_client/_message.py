@@ -10,6 +10,8 @@ from ._json import Json, encode
 
 T = TypeVar("T")
 ORIGINAL_ID = "queen-original-transaction-id"
+# The broker adds this header to a message from SQS, and refuses it from a handler that passes its job's headers on.
+SQS_ATTRIBUTES = "queen-send"
 
 
 class MessageOptions(TypedDict, total=False):
@@ -51,8 +53,8 @@ class Message(Generic[T]):
         if headers and ORIGINAL_ID in headers:
             # A handler passes on the headers of a replayed job, and the broker refuses those that the replay added.
             headers = {name: value for name, value in headers.items() if name not in (ORIGINAL_ID, "queen-only-group")}
-        if headers:
-            self.item["headers"] = dict(headers)
+        if kept := {name: value for name, value in (headers or {}).items() if name != SQS_ATTRIBUTES}:
+            self.item["headers"] = kept
         if delay and milliseconds(delay) > 0:
             self.item["delayMs"] = milliseconds(delay)
         if run_at is not None:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from ._json import Json, Unreadable, encode
 
@@ -22,11 +22,12 @@ def parse(kind: Any, data: Any) -> Any:
     return _build(kind, data)
 
 
-def checked(value: Any) -> Any:
+def checked(kind: Any, value: Any) -> Any:
     """Returns what to send, or refuses a payload that a worker would receive with other values or classes."""
+    # A producer may have a class of its own for the queue's payloads.
+    is_foreign = _has_fields(kind) and _class_of(kind) not in map(_class_of, type(value).__mro__)
+    _check_classes(type(value) if is_foreign or kind in (Any, object, dict) else kind, value)
     if not hasattr(value, "__pydantic_serializer__"):
-        if _is_dataclass(type(value)):
-            _check_classes(type(value), value)
         return value
     sent, name, dump = encode(value), type(value).__name__, value.__pydantic_serializer__.to_python
     try:
@@ -36,27 +37,58 @@ def checked(value: Any) -> Any:
     # The JSON of equal sets can differ, and so can computed fields.
     if encode(received) != sent and dump(received, round_trip=True) != dump(value, round_trip=True):
         raise ValueError(f"this {name} would arrive with other values; check its aliases, serializers and validators")
+    _compare_classes(value, received)
     # A field of the type Iterable can be read only once.
     return json.loads(sent)
 
 
 def _check_classes(kind: Any, value: Any) -> None:
-    """JSON does not name a class, so a subclass or a similar member of a union would silently turn into another dataclass."""
-    if not _is_dataclass(type(value)):
+    """JSON does not name a class, so a subclass or a similar member of a union would silently turn into another class."""
+    if not _has_fields(type(value)):
         if isinstance(value, dict | list | tuple):
             items = list(value) if isinstance(value, tuple) else value
             _map_items(_narrow(kind, items), items, _check_classes)
         return
-    fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    kind = _narrow(kind, fields)
-    if not _is_dataclass(kind):
-        return
-    if (get_origin(kind) or kind) is not type(value):
-        remedy = "annotate its field with a union of classes that differ in a field's name or Literal value"
+    fields = _fields_of(value)
+    if _has_fields(kind := _narrow(kind, fields)):
+        _require_class(value, kind)
+    if _is_dataclass(kind):
+        hints = _hints(kind)
+        for name, inner in fields.items():
+            _check_classes(hints.get(name), inner)
+
+
+def _compare_classes(sent: Any, received: Any) -> None:
+    """Within a model, Pydantic chooses the classes."""
+    if _has_fields(type(sent)) and _has_fields(type(received)):
+        _require_class(sent, type(received))
+        sent, received = _fields_of(sent), _fields_of(received)
+    if isinstance(sent, dict) and isinstance(received, dict):
+        sent, received = list(sent.values()), list(received.values())
+    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        for pair in zip(sent, received, strict=False):
+            _compare_classes(*pair)
+
+
+def _require_class(value: Any, kind: Any) -> None:
+    if _class_of(kind) is not _class_of(type(value)):
+        remedy = "declare a union of classes that differ in a field's name or Literal value"
         raise ValueError(f"this {type(value).__name__} would arrive as a {kind.__name__}; {remedy}")
-    hints = _declaration(get_origin(kind) or kind)[0]
-    for name, inner in fields.items():
-        _check_classes(hints.get(name), inner)
+
+
+def _class_of(kind: Any) -> Any:
+    """The class without its type arguments."""
+    return get_origin(kind) or getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
+def _fields_of(value: Any) -> Json:
+    if _is_model(type(value)):
+        return {field.serialization_alias or name: vars(value).get(name) for name, field in type(value).model_fields.items()}
+    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+
+
+def _has_fields(kind: Any) -> bool:
+    return _is_model(kind) or _is_dataclass(kind)
 
 
 def _is_model(kind: Any) -> bool:
@@ -67,25 +99,45 @@ def _is_dataclass(kind: Any) -> bool:
     return hasattr(get_origin(kind) or kind, "__dataclass_fields__")
 
 
+def _is_typed_dict(kind: Any) -> bool:
+    # Before Python 3.12, Pydantic requires the class of typing_extensions, which `is_typeddict` does not know.
+    return hasattr(get_origin(kind) or kind, "__required_keys__")
+
+
+def _is_named_tuple(kind: Any, data: Any) -> bool:
+    origin = get_origin(kind) or kind
+    return isinstance(data, list) and _extends(origin, tuple) and hasattr(origin, "_fields") and len(origin._fields) == len(data)
+
+
 def _build(kind: Any, data: Any) -> Any:
     kind = _narrow(kind, data)
     origin = get_origin(kind) or kind
     if _is_model(kind):
         return kind.model_validate_json(encode(_rename(kind, data)))
     if _is_dataclass(kind) and isinstance(data, dict):
-        return _build_dataclass(origin, data)
+        return _build_dataclass(kind, data)
     if isinstance(kind, type) and issubclass(kind, Enum):
         # A newer producer may know more members.
         return next((member for member in kind if member.value == data), data)
     built = _map_items(kind, data, _build)
-    if isinstance(built, dict) and get_args(kind)[:1] == (int,):
-        return {int(key): value for key, value in built.items()}
+    if isinstance(built, dict) and _extends(origin, Mapping) and len(get_args(kind)) == 2:
+        return {_build_key(get_args(kind)[0], key): value for key, value in built.items()}
+    if _is_named_tuple(kind, built):
+        return origin._make(built)
     return tuple(built) if origin is tuple and isinstance(built, list) else built
+
+
+def _build_key(kind: Any, key: str) -> Any:
+    kind = _narrow(kind, key)
+    if _extends(kind, int) or _extends(kind, float):
+        return _build(kind, int(key) if kind is int else json.loads(key))
+    return _build(kind, key) if _extends(kind, Enum) else key
 
 
 def _build_dataclass(kind: Any, data: Json) -> Any:
     """Ignores unknown fields, which a newer producer may have added."""
-    hints, parameters = _declaration(kind)
+    hints, kind = _hints(kind), get_origin(kind) or kind
+    parameters = _keywords(kind)
     values = {name: value if value is None else _build(hints.get(name), value) for name, value in data.items()}
     names = [name for name in data if parameters is None or name in parameters]
     try:
@@ -99,15 +151,38 @@ def _build_dataclass(kind: Any, data: Json) -> Any:
     return built
 
 
+def _hints(kind: Any) -> Json:
+    """The types of a class's fields, with the arguments of a generic class filled in."""
+    if (origin := get_origin(kind)) is None:
+        return _annotations(kind)
+    given = dict(zip(getattr(origin, "__parameters__", ()), get_args(kind), strict=False))
+
+    def fill(hint: Any) -> Any:
+        if isinstance(hint, TypeVar):
+            return given.get(hint, hint)
+        return hint[tuple(map(fill, hint.__parameters__))] if get_origin(hint) and getattr(hint, "__parameters__", ()) else hint
+
+    return {name: fill(hint) for name, hint in _annotations(origin).items()}
+
+
 @functools.lru_cache(maxsize=256)
-def _declaration(kind: Any) -> tuple[Json, set[str] | None]:
-    """The types of a dataclass's fields, and the keywords of its constructor unless it takes any."""
-    try:
-        hints = get_type_hints(kind)
-    except (NameError, TypeError):
-        hints = {field.name: field.type for field in dataclasses.fields(kind)}
+def _annotations(kind: Any) -> Json:
+    # A name that is imported only for type checkers must not hide the types of the other fields.
+    unknown: Json = {}
+    while True:
+        try:
+            return get_type_hints(kind, localns=unknown or None)
+        except (NameError, TypeError, AttributeError) as error:
+            if not (isinstance(error, NameError) and error.name and error.name not in unknown):
+                return {field.name: field.type for field in dataclasses.fields(kind)} if _is_dataclass(kind) else {}
+            unknown[error.name] = getattr(kind, error.name) if isinstance(getattr(kind, error.name, None), type) else Any
+
+
+@functools.lru_cache(maxsize=256)
+def _keywords(kind: Any) -> set[str] | None:
+    """The keywords of a constructor, unless it takes any."""
     parameters = inspect.signature(kind.__init__).parameters
-    return hints, None if any(one.kind is one.VAR_KEYWORD for one in parameters.values()) else set(list(parameters)[1:])
+    return None if any(one.kind is one.VAR_KEYWORD for one in parameters.values()) else set(list(parameters)[1:])
 
 
 def _rename(kind: Any, data: Any) -> Any:
@@ -136,6 +211,12 @@ def _rename(kind: Any, data: Any) -> Any:
 
 def _map_items(kind: Any, data: Any, convert: Callable[[Any, Any], Any]) -> Any:
     origin, arguments = get_origin(kind), get_args(kind)
+    if isinstance(data, dict) and _is_typed_dict(kind):
+        hints = _hints(kind)
+        return {key: convert(hints.get(key), value) for key, value in data.items()}
+    if _is_named_tuple(kind, data):
+        hints = _hints(kind)
+        return [convert(hints.get(name), item) for name, item in zip((origin or kind)._fields, data, strict=True)]
     if isinstance(data, dict) and len(arguments) == 2 and _extends(origin, Mapping):
         return {key: convert(arguments[1], value) for key, value in data.items()}
     if isinstance(data, list) and arguments and _extends(origin, Iterable):
@@ -149,7 +230,11 @@ def _extends(kind: Any, base: type) -> bool:
 
 
 def _narrow(kind: Any, data: Any) -> Any:
-    """Removes annotations, and chooses the member of a union that fits the data best."""
+    """Removes annotations and aliases, and chooses the member of a union that fits the data best."""
+    if isinstance(kind, NewType):
+        return _narrow(kind.__supertype__, data)
+    if type(kind).__name__ == "TypeAliasType":
+        return _narrow(kind.__value__, data)
     if get_origin(kind) is Annotated:
         return _narrow(get_args(kind)[0], data)
     if get_origin(kind) in (Union, UnionType):
@@ -160,12 +245,14 @@ def _narrow(kind: Any, data: Any) -> Any:
 def _fit(kind: Any, data: Any) -> float:
     if kind is NoneType:
         return 1 if data is None else -1
-    if not (isinstance(data, dict) and (_is_model(kind) or _is_dataclass(kind))):
+    if _is_named_tuple(kind, data):
+        return 0.5
+    if not (isinstance(data, dict) and (_has_fields(kind) or _is_typed_dict(kind))):
         return 0.9 if (get_origin(kind) or kind) is type(data) else 0
     if _is_model(kind):
         hints = {field.serialization_alias or name: field.annotation for name, field in kind.model_fields.items()}
     else:
-        hints = _declaration(get_origin(kind) or kind)[0]
+        hints = _hints(kind)
     shared = hints.keys() & data.keys()
     if any(get_origin(hints[name]) is Literal and data[name] not in get_args(hints[name]) for name in shared):
         return 0
