@@ -25,6 +25,25 @@ def several_queues_drain_together(t):
     equal(t.seen, [0, 1, 2, 3, 4])
 
 
+@on_both_kinds
+def a_lost_lease_interrupts_only_its_queue(t):
+    async def hold(job):
+        t.seen.append(job.queue)
+        await t.interruption(job)
+        t.seen.append(f"{job.queue} ended")
+
+    t.gateway().faults["lease"].append(respond(200, {"success": False}))
+    other = t.regent.queue(f"{t.name}.next")
+    t.push("a")
+    t.call(other.push(1))
+    workers = [queue.worker(t.handler(hold), lease_seconds=lease, shutdown_seconds=0) for queue, lease in ((t.queue, 4), (other, 600))]
+    worker = t.start(lambda: t.regent.work(*workers, stop=t.stop))
+    until(lambda: t.seen.count(t.name) >= 2)
+    equal([line for line in t.seen if other.name in line], [other.name])
+    t.shut_down(worker)
+    until(lambda: f"{other.name} ended" in t.seen)
+
+
 @trial
 def a_refusal_of_one_queue_stops_all(t):
     t.declare(ordered=False)
@@ -219,6 +238,24 @@ def draining_leaves_delayed_and_retrying_jobs(t):
     t.call(t.queue.push("later", delay=3600))
     t.drain(handle, concurrency=3, retry_delays=[3600])
     equal((sorted(t.seen), t.depth()), ([*names, "b"], 1))
+
+
+@on_both_kinds
+def draining_keeps_a_job_after_a_shutdown_or_a_lost_lease(t):
+    async def handle(job):
+        await t.note(job)
+        await t.interruption(job)
+
+    gateway = t.gateway()
+    t.declare(retry_limit=0)
+    t.push("a")
+    worker = t.work(handle, until_empty=True, shutdown_seconds=0)
+    until(lambda: t.seen)
+    t.shut_down(worker)
+    gateway.faults["lease"].append(respond(200, {"success": False}))
+    t.drain(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), lease_seconds=4)
+    t.complete()
+    equal((t.seen, t.dead()), (["a"] * 3, {}))
 
 
 @trial

@@ -4,6 +4,7 @@ import base64
 import contextlib
 import contextvars
 import json
+import math
 import os
 import socket
 import socketserver
@@ -77,6 +78,12 @@ def draining_leaves_a_broker_that_hangs(t):
     t.push("a")
     t.drain()
     equal(t.seen, ["a"])
+
+
+@trial
+def a_client_may_retry_without_limit(t):
+    t.gateway(timeout=math.inf).faults["push"].append(unavailable)
+    equal(t.call(t.queue.push(1)).status, "queued")
 
 
 @trial

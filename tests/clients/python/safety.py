@@ -39,7 +39,7 @@ def a_hung_handler_fails_and_cannot_ack(t):
     t.declare(retry_limit=0)
     t.push("a1", "a2")
     t.work(handle, timeout_seconds=2)
-    until(lambda: t.seen == ["a2"] and t.has_logged("abandoned") and "time limit" in t.dead().get("a1", ""))
+    until(lambda: t.seen == ["a2"] and t.has_logged("abandoned") and "timed out" in t.dead().get("a1", ""))
     t.gate.set()
     until(lambda: t.seen == ["a2", "a1"])
 

@@ -4,9 +4,10 @@ import json
 import logging
 import unittest
 from collections import deque
+from unittest import mock
 
-from regent_client import Message, UnavailableError
-from regent_client._api import Api
+from regent_client import AuthError, Message, UnavailableError
+from regent_client._api import Api, Response, read_any
 from regent_client._job import BaseJob
 from regent_client._json import BATCH_BYTES
 from regent_client._pushes import Push, next_batch, remove_finished
@@ -159,6 +160,26 @@ class Decisions(unittest.TestCase):
     def test_a_bad_option_is_named(self):
         for name, value in {"group": 1, "start": "x", "timeout_seconds": 0, "retry_delays": 5, "newest_only": True, "size": 2}.items():
             self.assertRaisesRegex((TypeError, ValueError), name, Plan.of, "q", None, print, {name: value})
+
+
+class Tokens(unittest.TestCase):
+    def test_an_outage_leaves_the_token_function_its_time(self):
+        api = Api("http://127.0.0.1", lambda: "token")
+        api._has_succeeded = True
+        steps = api.send("GET", "/", None, read_any, "work", total=10**9)
+
+        def respond(now, status):
+            with mock.patch("regent_client._api.monotonic", return_value=now):
+                next(steps)
+                steps.send(Response(status, "", "", ""))
+
+        for now, status in ((0, 401), (1, 503), (3600, 401)):
+            respond(now, status)
+        self.assertRaises(AuthError, respond, 3631, 401)
+
+    def test_a_token_that_is_no_string_is_named(self):
+        steps = Api("http://127.0.0.1", lambda: b"token").send("GET", "/", None, read_any)
+        self.assertRaisesRegex(TypeError, "token must be a string", next, steps)
 
 
 class Pushes(unittest.TestCase):

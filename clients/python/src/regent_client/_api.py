@@ -22,6 +22,8 @@ from ._message import T
 BACKOFF_MIN, BACKOFF_MAX = 0.1, 2.0
 # A maintenance page may announce hours, and be gone much sooner.
 WORKER_DELAY_MAX = 60
+# Neither sockets nor aiohttp accept an infinite timeout.
+ATTEMPT_MAX = 24 * 3600
 
 
 class Request(NamedTuple):
@@ -111,7 +113,7 @@ class Api:
         A request that is not idempotent is repeated only if it is known to have changed nothing.
         """
         total = total or self.timeout
-        attempt = attempt or (total / 2 if idempotent else total)
+        attempt = min(attempt or (total / 2 if idempotent else total), ATTEMPT_MAX)
         deadline, backoff, failures = monotonic() + total, BACKOFF_MIN, 0
         refused_at = math.inf
         while True:
@@ -131,6 +133,8 @@ class Api:
             except UnavailableError as error:
                 changed_nothing = error.status == 429 or isinstance(error, TokenError)
                 if not changed_nothing:
+                    # The time of an outage must not count as time in which the token function could have recovered.
+                    refused_at = math.inf
                     self._current[purpose] = (index + 1) % len(self._brokers)
                 delay += min(error.retry_after, WORKER_DELAY_MAX) if purpose == "work" else error.retry_after
                 if not (idempotent or changed_nothing) or monotonic() + delay > deadline:
@@ -146,6 +150,8 @@ class Api:
             token = self._token() if callable(self._token) else self._token
         except Exception as error:
             raise TokenError(f"the token function failed: {type(error).__name__}: {error}") from error
+        if token and not isinstance(token, str):
+            raise TypeError(f"token must be a string, or a function that returns one without await, not {type(token).__name__}")
         if token and broker.authorization:
             raise ValueError("a token cannot be combined with credentials in the url, because both need the Authorization header")
         headers = self._headers | ({} if broker.is_tls else broker.proxy_headers)

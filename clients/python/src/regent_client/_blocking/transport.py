@@ -17,7 +17,6 @@ from .._message import T
 # A firewall may forget an idle connection without closing it.
 IDLE_SECONDS = 15
 IDLE_MAX = 32
-TIMEOUT_MAX = 24 * 3600
 Pools = dict[tuple[int, Broker], deque[tuple[http.client.HTTPConnection, float]]]
 
 
@@ -80,7 +79,7 @@ class Transport:
         pool = self._pools.setdefault((os.getpid(), request.broker), deque())
         connection, is_reusable = _take_idle(pool) or self._connection_to(request.broker), False
         try:
-            connection.timeout = min(request.seconds, TIMEOUT_MAX)
+            connection.timeout = request.seconds
             if not connection.sock:
                 connection.connect()
             connection.sock.settimeout(connection.timeout)

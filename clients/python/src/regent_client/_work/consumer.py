@@ -301,7 +301,7 @@ class Consumer:
             self._fail(error, now)
         for run in list(self._runs):
             if now - run.started_at > limit:
-                reason = f"the job exceeded its time limit of {limit:g} s (timeout_seconds)"
+                reason = f"the job timed out at its time limit of {limit:g} s (timeout_seconds)"
                 self._give_up(run, reason, now)
                 self._timed_out.add(run)
                 run.interrupt(reason)
