@@ -214,6 +214,21 @@ def a_dead_letter_names_an_exit_and_its_causes(t):
 
 
 @trial
+def an_error_that_cannot_be_printed_fails_alone(t):
+    class ApiError(Exception):
+        def __getattr__(self, name):
+            raise KeyError(name)
+
+    async def handle(_job):
+        raise ApiError("card declined")
+
+    t.declare(retry_limit=0)
+    t.push("a1", "a2")
+    t.complete(handle)
+    equal(["ApiError" in error for error in t.dead().values()], [True, True])
+
+
+@trial
 def a_handler_of_the_other_form_loses_nothing(t):
     t.declare(retry_limit=0)
     t.push("a")

@@ -30,9 +30,16 @@ def describe(raised: BaseException) -> str:
         for inner in (*(error.exceptions[:CAUSES_MAX] if isinstance(error, BaseExceptionGroup) else ()), cause):
             if inner is not None and len(errors) < CAUSES_MAX**2 and not any(inner is seen for seen in errors):
                 errors.append(inner)
-    lines = ("".join(traceback.format_exception_only(one)).strip().removeprefix(f"{type(one).__module__}.") for one in errors)
-    texts = list(dict.fromkeys(lines))
+    texts = list(dict.fromkeys(map(_text_of, errors)))
     del texts[CAUSES_MAX - 1 : -1]
     share = (ERROR_LENGTH_MAX + len(SEPARATOR)) // len(texts) - len(SEPARATOR)
     # PostgreSQL cannot store NUL or half of a surrogate pair.
     return SEPARATOR.join(text[:share] for text in texts).replace("\0", "").encode(errors="replace").decode()
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return "".join(traceback.format_exception_only(error)).strip().removeprefix(f"{type(error).__module__}.")
+    except Exception:
+        # An error's `__getattr__` is the application's code.
+        return f"{type(error).__name__}, which cannot be printed"
