@@ -8,7 +8,6 @@ from .._log import log
 from .._payload import parse
 from .lease import Lane
 from .options import Plan
-from .outcome import describe
 
 
 class WrongForm(TypeError):
@@ -75,15 +74,7 @@ class Run:
         if self.is_interrupted:
             return
         if raised is not None and not isinstance(raised, RetryLater | WrongForm):
-            _log_failure(str(self), raised)
+            log.warning("%s failed", str(self), exc_info=raised)
         for job in self.jobs:
             if job.error is not None and not isinstance(job.error, RetryLater):
-                _log_failure(f"job {job.id} of queue {job.queue}", job.error)
-
-
-def _log_failure(subject: str, error: BaseException) -> None:
-    try:
-        log.warning("%s failed", subject, exc_info=error)
-    except Exception:
-        # An error whose traceback cannot be formatted must not end the worker.
-        log.warning("%s failed: %s", subject, describe(error))
+                log.warning("job %s of queue %s failed", job.id, job.queue, exc_info=job.error)
