@@ -21,6 +21,7 @@ const CONCURRENCY_MAX: i32 = 10_000;
 /// A configure response warns about at most this many ignored options. Their names are cut to `IGNORED_BYTES_MAX`.
 const IGNORED_MAX: usize = 64;
 const IGNORED_BYTES_MAX: usize = 128;
+const LABELS_FROM_NAME: &str = "labelsFromName";
 
 /// The options that have an effect, each with its unit if it is a duration.
 const OPTIONS: [(&str, Option<Unit>); 28] = [
@@ -71,7 +72,7 @@ impl Ignored {
         let why = match name {
             "ttl" => "has no effect; to delete old messages, set retentionEnabled and retentionSeconds".to_owned(),
             "maxSize" => "has no effect; to limit the size of a queue, set maxStoredBytes".to_owned(),
-            "queue" | "mode" => "was ignored; it belongs next to options, not inside it".to_owned(),
+            "queue" | "mode" | LABELS_FROM_NAME => "was ignored; it belongs next to options, not inside it".to_owned(),
             _ if known.clone().any(|known| known == name) => {
                 is_misplaced.then(|| "was ignored; it belongs inside options".to_owned())?
             }
@@ -113,6 +114,8 @@ pub struct ConfigureRequest {
     pub queue: String,
     pub mode: Mode,
     pub ignored: Vec<Ignored>,
+    /// Whether a new queue gets its `namespace` and `task` from its name, like one that a push creates.
+    labels_from_name: bool,
     settings: Map<String, Value>,
 }
 
@@ -129,13 +132,17 @@ impl ConfigureRequest {
             Some(Value::String(word)) => return Err(ConfigureError::Mode(word.clone())),
             Some(other) => return Err(ConfigureError::Mode(other.to_string())),
         };
+        let labels_from_name = match body.get(LABELS_FROM_NAME) {
+            None | Some(Value::Null) => false,
+            Some(value) => value.as_bool().ok_or_else(|| invalid(LABELS_FROM_NAME, "must be true or false"))?,
+        };
         let labels = ["namespace", "task"].map(|label| match body.get(label) {
             Some(Value::String(text)) if !text.is_empty() => Some((label.to_owned(), Value::String(text.clone()))),
             _ => None,
         });
         let options = body.get("options").and_then(Value::as_object);
         let outside =
-            body.keys().filter(|key| !["queue", "mode", "options", "namespace", "task"].contains(&key.as_str()));
+body.keys().filter(|key| !["queue", "mode", "options", "namespace", "task", LABELS_FROM_NAME].contains(&key.as_str()));
         let outside = outside.filter_map(|name| Ignored::of(name, options.is_some()));
         let inside = options.into_iter().flat_map(Map::keys).filter_map(|name| Ignored::of(name, false));
         let ignored = outside.chain(inside).take(IGNORED_MAX).collect();
@@ -147,7 +154,7 @@ impl ConfigureRequest {
         // The request can set `namespace` and `task` both at its top level and inside `options`. A non-empty string at
         // the top level wins.
         settings.extend(labels.into_iter().flatten());
-        let request = ConfigureRequest { queue, mode, ignored, settings };
+        let request = ConfigureRequest { queue, mode, ignored, labels_from_name, settings };
         request.apply(None)?;
         Ok(request)
     }
@@ -163,7 +170,12 @@ impl ConfigureRequest {
             (Mode::Merge, Some(present)) => present,
             // `ordered` is the kind of the queue, which a client that does not know it must not change.
             (Mode::Replace, Some(present)) => QueueOptions { ordered: present.ordered, ..defaults.clone() },
-            _ => defaults.clone(),
+            (_, None) if self.labels_from_name => {
+                let mut parts = self.queue.split('.').map(str::to_owned);
+                let (namespace, task) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+                QueueOptions { namespace, task, ..defaults.clone() }
+            }
+            (_, None) => defaults.clone(),
         };
         self.text("namespace", &defaults.namespace, &mut o.namespace)?;
         self.text("task", &defaults.task, &mut o.task)?;

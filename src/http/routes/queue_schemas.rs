@@ -115,6 +115,7 @@ pub const CONFIGURE_REQUEST: Schema = component(
         required("queue", TEXT, "Name of the queue"),
         optional_fields_of(LABELS),
         optional("options", OPTIONS, ""),
+        optional("labelsFromName", BOOLEAN, "Whether a new queue gets `namespace` and `task` from its name, as with a push"),
         optional(
             "mode",
             words(&["replace", "merge"]),

@@ -115,3 +115,19 @@ async fn configure_warns_about_a_priority_without_a_label() {
     let invalid = json!({ "queue": "q", "options": { "priority": "high" } });
     broker.configure_reply(&invalid).await.expect_refusal(&["priority"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn configure_can_take_the_labels_of_a_new_queue_from_its_name() {
+    let broker = TestBroker::start().await;
+    let declare = async |queue: &str, options: Value| {
+        let body = json!({ "queue": queue, "mode": "merge", "labelsFromName": true, "options": options });
+        let response = broker.configure_reply(&body).await.expect(200).json();
+        assert_eq!(response["warnings"], Value::Null);
+        json!([response["namespace"], response["task"]])
+    };
+    assert_eq!(declare("mail.urgent.eu", json!({})).await, json!(["mail", "urgent"]));
+    assert_eq!(declare("plain", json!({})).await, json!(["plain", ""]));
+    assert_eq!(declare("mail.bulk", json!({ "namespace": "chosen" })).await, json!(["chosen", "bulk"]));
+    assert_eq!(declare("mail.bulk", json!({})).await, json!(["chosen", "bulk"]), "an existing queue keeps its labels");
+    broker.configure_reply(&json!({ "queue": "q", "labelsFromName": "yes" })).await.expect_refusal(&["labelsFromName"]);
+}
