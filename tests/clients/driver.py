@@ -8,6 +8,7 @@ import contextlib
 import inspect
 import json
 import os
+import re
 import signal
 import sys
 import urllib.parse
@@ -101,7 +102,8 @@ async def handle(job):
     gate, fail, act, sql = map(job.data.get, ("gate", "fail", "act", "sql"))
     first = job.id not in seen
     seen.add(job.id)
-    emit("start", id=job.id, partition=job.partition, headers=job.headers, data=job.data)
+    fields = {"queue": job.queue, "partition": job.partition, "headers": job.headers, "deadLettersBefore": job.dead_letters_before}
+    emit("start", id=job.id, data=job.data, **fields)
     while gate and not os.path.exists(gate):
         if await is_interrupted(job):
             return emit("interrupted", id=job.id)
@@ -115,6 +117,9 @@ async def handle(job):
         raise DeadLetter("hopeless")
     if act == "forward":
         await result(job.ack_and_push(next_queue.message({}, id="forwarded")))
+    if act == "relay":
+        plain = next_queue.message({}, id="plain", headers=job.headers)
+        await result(job.ack_and_push(plain, next_queue.message({}, id="waits", headers=job.headers, wait_for_earlier=True)))
     if sql:
         async with transaction(sql) as connection:
             name = f"{job.id}-{'first' if first else 'second'}"
@@ -127,7 +132,24 @@ async def handle(job):
     emit("end", id=job.id)
 
 
+async def push_follow_ups():
+    options = {"partition": "w", "wait_for_earlier": True}
+    await result(queue.push({}, id="push", **options))
+    await result(queue.push_many([queue.message({}, id="many", **options)]))
+    await result(queue.push({}, id="delayed", delay=0.01, **options))
+    await result(queue.push({}, id="keyed", key="k", delay=0, **options))
+    async with transaction(order["sql"]) as connection:
+        await result(queue.push({}, id="sql", connection=connection, **options))
+    await result(queue.schedule("yearly", "0 0 29 2 *", {}, **options))
+
+
+def snake_case(options):
+    return {re.sub("[A-Z]", r"_\g<0>", name).lower(): value for name, value in options.items()}
+
+
 async def push_concurrently(items):
+    for item in items:
+        item["wait_for_earlier"] = item.pop("wait", False)
     if not blocking:
         return await asyncio.gather(*(queue.push(**item) for item in items), return_exceptions=True)
     with ThreadPoolExecutor(8) as threads:
@@ -138,7 +160,14 @@ async def main(stop=None):
     try:
         if order["command"] == "work":
             options = {"concurrency": order["concurrency"], "lease_seconds": order["lease"], "shutdown_seconds": order["shutdown"]}
-            await result(queue.work((lambda job: finish(handle(job))) if blocking else handle, group="g", stop=stop, **options))
+            source = regent.namespace(order["namespace"]) if "namespace" in order else queue
+            handler = (lambda job: finish(handle(job))) if blocking else handle
+            await result(source.work(handler, group="g", until_empty=order.get("untilEmpty", False), stop=stop, **options))
+        elif order["command"] == "configure":
+            for name, options in order["queues"].items():
+                await result(regent.queue(name).declare(**snake_case(options)))
+        elif order["command"] == "follow_ups":
+            await push_follow_ups()
         elif order["command"] == "push":
             for one in await push_concurrently(order["items"]):
                 emit("pushed", status=type(one).__name__ if isinstance(one, Exception) else one.status)
@@ -155,7 +184,7 @@ async def main(stop=None):
             await result(queue.unschedule("dropped"))
             emit("response", body=await result(regent.request("GET", order["path"])))
     except Exception as error:
-        emit("error", name=type(error).__name__)
+        emit("error", name=type(error).__name__, message=str(error))
         raise
     finally:
         if not blocking:

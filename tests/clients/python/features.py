@@ -1,4 +1,4 @@
-"""Several queues, wrappers, batches, draining, later jobs and conflation."""
+"""Several queues, wrappers, batches, draining, later jobs, conflation, namespaces and waiting jobs."""
 
 import asyncio
 import contextlib
@@ -316,6 +316,41 @@ def the_newest_job_replaces_one_that_lost_its_lease(t):
     t.push("a1")
     t.complete(handle, group="g", newest_only=True, lease_seconds=4)
     equal((set(t.seen), t.dead()), ({"a1", "a3"}, {}))
+
+
+@trial
+def declaring_labels_only_a_new_queue(t):
+    queue = t.regent.queue(f"{t.name}.urgent")
+    for options in ({"priority": 5}, {"namespace": "other"}, {"priority": 6}):
+        t.call(queue.declare(**options))
+        t.seen.append(admin.request("GET", f"/api/v1/resources/queues/{queue.name}")["namespace"])
+    equal(t.seen, [t.name, "other", "other"])
+
+
+@on_both_kinds
+def a_namespace_runs_batches_by_priority(t):
+    async def handle(jobs):
+        t.seen.append([(job.queue.removeprefix(t.name), job.data) for job in jobs])
+
+    for name, options in ((".bulk", {"ordered": t.ordered}), (".urgent", {"ordered": not t.ordered, "priority": 1})):
+        t.call(t.regent.queue(t.name + name).declare(**options))
+        t.call(t.regent.queue(t.name + name).push_many([[1], [2]]))
+    t.queue = t.regent.namespace(t.name, tuple[int])
+    t.drain(handle, size=2)
+    equal(t.seen, [[(name, (1,)), (name, (2,))] for name in (".urgent", ".bulk")])
+
+
+@on_both_kinds
+def draining_runs_a_waiting_job_after_its_batch(t):
+    async def handle(jobs):
+        t.seen.append([(job.id, job.dead_letters_before) for job in jobs])
+        if jobs[-1].id == "a2":
+            jobs[-1].fail(DeadLetter("no"))
+
+    t.push("a1", "a2")
+    t.call(t.queue.push(1, id="sum", partition="a", wait_for_earlier=True))
+    t.drain(handle, size=3, concurrency=2)
+    equal(t.seen, [[("a1", 0), ("a2", 0)], [("sum", 1)]])
 
 
 @trial

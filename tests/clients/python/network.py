@@ -120,6 +120,17 @@ def an_old_broker_is_named_unless_a_new_one_was_met(t):
     equal((sorted(t.seen), t.has_logged("older than")), (["a1", "a2"], True))
 
 
+@trial
+def an_old_broker_ignores_no_limit_silently(t):
+    ignored = ["labelsFromName", "maxRatePerPartition", "priority"]
+    body = {"options": {}, "ignored": ignored, "warnings": [f"{name} is unknown and was ignored" for name in ignored]}
+    t.gateway().faults["configure"] += [respond(200, body)] * 2
+    t.call(t.queue.declare(priority=1, max_rate_per_partition=0))
+    equal((t.has_logged("priority needs Regent 0.6.0"), t.has_logged("labelsFromName")), (True, False))
+    with raises(RegentError, "max_rate_per_partition needs Regent 0.6.0"):
+        t.call(t.queue.declare(max_rate_per_partition=0.5))
+
+
 def relay(t, host, greet):
     """Serves connections on a loopback address. `greet` returns the socket to relay, its target, and the first bytes to send there."""
 

@@ -1,22 +1,25 @@
 """Pacing, leases and batching. The worker's decisions need no I/O, so these tests supply its time and its responses."""
 
+import contextlib
 import json
 import logging
 import unittest
 from collections import deque
 from unittest import mock
 
-from regent_client import AuthError, Message, UnavailableError
+from regent_client import AuthError, Message, Regent, RequestError, UnavailableError
 from regent_client._api import Api, Response, read_any
 from regent_client._job import BaseJob
 from regent_client._json import BATCH_BYTES
-from regent_client._pushes import Push, next_batch, remove_finished
+from regent_client._pushes import Push, next_batch, remove_finished, send_batch
 from regent_client._work.consumer import Consumer
 from regent_client._work.lease import Lease
-from regent_client._work.options import Plan
+from regent_client._work.options import Plan, Source
 from regent_client._work.pace import BATCH_MAX, Pace
+from regent_client.testing import capture_pushes, make_job
 
 logging.disable()
+QUEUE, NAMESPACE = Source("queue", "q"), Source("namespace", "mail")
 
 
 def deliveries(*names):
@@ -70,10 +73,14 @@ class Leases(unittest.TestCase):
         self.assertTrue(lease.is_due(100) and lease.holds_jobs(100))
 
 
-class Decisions(unittest.TestCase):
+class ConsumerTest(unittest.TestCase):
     def holding(self, names, **options):
-        self.consumer = Consumer(Api("http://127.0.0.1"), Plan.of("q", None, print, options, "size" in options), BaseJob, 0)
-        self.consumer.exchanges(0)[0].done({"leaseId": "l", "ordered": True, "messages": deliveries(*names)}, 0)
+        return self.after_pop(QUEUE, deliveries(*names), **options)
+
+    def after_pop(self, source, messages, ordered=True, **options):
+        api = Api(["http://127.0.0.1:1", "http://127.0.0.1:2"])
+        self.consumer = Consumer(api, Plan.of(source, None, print, options, "size" in options), BaseJob, 0)
+        self.consumer.exchanges(0)[0].done({"leaseId": "l", "ordered": ordered, "messages": messages}, 0)
         return self.consumer
 
     def acks(self, now, code=None):
@@ -84,6 +91,8 @@ class Decisions(unittest.TestCase):
                 return [(ack["transactionId"], ack.get("status"), ack.get("started")) for ack in acks]
         return []
 
+
+class Decisions(ConsumerTest):
     def test_acks_share_a_request_and_are_repeated_in_order(self):
         consumer = self.holding(["a1", "a2", "a3"])
         consumer.finish(consumer.take(0), None, 0)
@@ -144,6 +153,15 @@ class Decisions(unittest.TestCase):
         consumer.finish(run, None, 0)
         self.assertEqual([job.id for job in consumer.take(0).jobs], ["a3"])
 
+    def test_a_waiting_job_runs_after_the_batch_of_its_earlier_jobs(self):
+        messages = deliveries("a1", "a2", "a3", "b")
+        messages[1]["deadLettersBefore"] = 2
+        consumer = self.after_pop(QUEUE, messages, size=9)
+        first = consumer.take(0)
+        consumer.finish(first, None, 0)
+        batches = [[(job.id, job.dead_letters_before) for job in run.jobs] for run in (first, consumer.take(0))]
+        self.assertEqual(batches, [[("a1", 0), ("b", 0)], [("a2", 2), ("a3", 0)]])
+
     def test_more_than_ten_abandoned_handlers_stop_the_worker(self):
         for count in (10, 11):
             consumer = self.holding("abcdefghijk"[:count], concurrency=10, timeout_seconds=0.2)
@@ -155,11 +173,43 @@ class Decisions(unittest.TestCase):
 
     def test_retry_delays(self):
         for delays, expected in ((None, [2000, 10_000, 50_000, 2_592_000_000]), ([1, 3], [1000, 3000, 3000, 3000]), ([], [0] * 4)):
-            self.assertEqual(list(map(Plan.of("q", None, print, {"retry_delays": delays}).retry_delay_ms, (0, 1, 2, 999))), expected)
+            self.assertEqual(list(map(Plan.of(QUEUE, None, print, {"retry_delays": delays}).retry_delay_ms, (0, 1, 2, 999))), expected)
 
     def test_a_bad_option_is_named(self):
         for name, value in {"group": 1, "start": "x", "timeout_seconds": 0, "retry_delays": 5, "newest_only": True, "size": 2}.items():
-            self.assertRaisesRegex((TypeError, ValueError), name, Plan.of, "q", None, print, {name: value})
+            self.assertRaisesRegex((TypeError, ValueError), name, Plan.of, QUEUE, None, print, {name: value})
+
+
+class Namespaces(ConsumerTest):
+    def holding(self, names, **options):
+        return self.after_pop(NAMESPACE, [{**one, "queue": "mail.bulk"} for one in deliveries(*names)], **options)
+
+    def test_slow_prefetched_jobs_soon_make_way(self):
+        self.assertEqual(self.holding("ab", ordered=False).take(0).jobs[0].queue, "mail.bulk")
+        self.assertEqual((self.acks(0.2), self.acks(0.3)), ([], [("b", "retry", False)]))
+
+    def test_a_partition_keeps_its_slot_only_if_another_is_free(self):
+        for names, handed_back in ((["a1", "a2"], []), (["a1", "a2", "b"], [("a2", "retry", False)])):
+            consumer = self.holding(names, concurrency=2)
+            run, _other = consumer.take(0), consumer.take(0)
+            consumer.finish(run, None, 0.3)
+            self.assertEqual(self.acks(0.3)[1:], handed_back)
+
+    def test_a_first_job_without_its_queue_names_the_old_broker(self):
+        self.assertIn("too old", str(self.after_pop(NAMESPACE, deliveries("a")).failure))
+
+    def test_a_later_job_without_its_queue_is_handed_back(self):
+        consumer = self.holding("a", concurrency=3)
+        consumer.take(0)
+        consumer.exchanges(0)[0].done({"leaseId": "old", "messages": deliveries("b1", "b2")}, 0)
+        self.assertEqual((consumer.take(0), consumer.failure), (None, None))
+        self.assertEqual(self.acks(0), [("b1", "retry", False), ("b2", "retry", False)])
+        self.assertEqual(next(consumer.exchanges(1)[0].steps).broker.port, 2)
+
+    def test_bad_input_is_named(self):
+        regent = Regent("http://127.0.0.1")
+        self.assertRaisesRegex(ValueError, "needs a name", regent.namespace, "")
+        self.assertRaisesRegex(ValueError, "single queue", regent.namespace("mail").worker, print, group="g", newest_only=True)
 
 
 class Tokens(unittest.TestCase):
@@ -186,6 +236,34 @@ class Pushes(unittest.TestCase):
     def test_a_request_is_bounded_but_never_empty(self):
         for size, count in ((1, 5), (BATCH_BYTES // 3, 2), (2 * BATCH_BYTES, 1)):
             self.assertEqual(len(next_batch(deque([Push([Message("q", "x" * size)], 1)] * 5))), count)
+
+    def test_a_refused_wait_fails_only_its_own_call(self):
+        old = "items[0].headers.queen-wait cannot be set: names that start with queen- are reserved for the broker"
+        for status, error, expected in ((400, old, "wait_for_earlier needs Regent 0.6.0"), (409, "upgrade the broker", "upgrade")):
+            plain, waiting = batch = [Push([Message("q", 1, wait_for_earlier=waits)], 1) for waits in (False, True)]
+            steps, response = send_batch(Api("http://127.0.0.1"), batch), None
+            with contextlib.suppress(StopIteration):
+                while request := steps.send(response):
+                    refusal = Response(status, "", "", json.dumps({"error": error}))
+                    response = refusal if b"queen-wait" in request.body else Response(201, "", "", '[{"status": "queued"}]')
+            self.assertEqual(plain.outcome, [{"status": "queued"}])
+            self.assertRaisesRegex(RequestError, expected, waiting.results)
+
+    def test_a_database_that_refuses_the_wait_is_called_too_old(self):
+        connection = mock.Mock(["execute"])
+        connection.execute.side_effect = OSError("options.headers.queen-wait: names that start with queen- are reserved")
+        with self.assertRaises(OSError) as raised:
+            Regent("http://127.0.0.1").queue("q").push(1, wait_for_earlier=True, connection=connection)
+        self.assertIn("too old", raised.exception.__notes__[0])
+
+    def test_passing_headers_on_passes_no_wait(self):
+        regent = Regent("http://127.0.0.1")
+        job = make_job(1, headers={"queen-wait": "earlier", "k": "v"}, queue="mail.bulk", dead_letters_before=2)
+        with capture_pushes(regent) as pushes:
+            for waits in (False, True):
+                regent.queue(job.queue).push(job.dead_letters_before, headers=job.headers, wait_for_earlier=waits)
+        seen = [(push.queue, push.data, push.headers, push.wait_for_earlier) for push in pushes]
+        self.assertEqual(seen, [("mail.bulk", 2, {"k": "v"}, False), ("mail.bulk", 2, {"k": "v"}, True)])
 
     def test_an_outage_also_fails_the_overdue_calls(self):
         sent, overdue, fresh = line = deque(Push([Message("q", 1)], seconds) for seconds in (0, 0, 3600))

@@ -1,7 +1,7 @@
 """Producers and workers for Regent. `Regent` is the blocking client, and `AsyncRegent` is the one for asyncio."""
 
-from ._asyncio.client import AsyncQueue, AsyncRegent, AsyncWorker
-from ._blocking.client import Queue, Regent, Worker
+from ._asyncio.client import AsyncNamespace, AsyncQueue, AsyncRegent, AsyncWorker
+from ._blocking.client import Namespace, Queue, Regent, Worker
 from ._errors import (
     AuthError,
     DeadLetter,
@@ -18,6 +18,7 @@ from ._message import Message, PushResult
 
 __all__ = [
     "AsyncJob",
+    "AsyncNamespace",
     "AsyncQueue",
     "AsyncRegent",
     "AsyncWorker",
@@ -25,6 +26,7 @@ __all__ = [
     "DeadLetter",
     "Job",
     "Message",
+    "Namespace",
     "PushError",
     "PushResult",
     "Queue",

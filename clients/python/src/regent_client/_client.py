@@ -8,11 +8,20 @@ from typing import Any, Generic, Protocol, TypedDict, Unpack
 from urllib.parse import quote
 
 from ._api import Api, Steps, read_any, read_object
+from ._errors import RequestError, too_old_for
 from ._json import encode
 from ._log import log
 from ._message import Message, MessageOptions, PushResult, T, milliseconds, timer
 from ._payload import checked
 from ._pushes import send_timers
+from ._work.options import Plan, Source, SourceKind
+
+# A broker before 0.6.0 ignores these queue options.
+NEW_OPTIONS = {
+    "max_concurrency_per_partition": "maxConcurrencyPerPartition",
+    "max_rate_per_partition": "maxRatePerPartition",
+    "priority": "priority",
+}
 
 
 class ClientOptions(TypedDict, total=False):
@@ -32,6 +41,7 @@ class ScheduleOptions(TypedDict, total=False):
     time_zone: str
     partition: str
     headers: Mapping[str, str] | None
+    wait_for_earlier: bool
 
 
 class Capture(Protocol):
@@ -61,12 +71,23 @@ class BaseRegent:
             self._capture._push(message)
 
 
-class BaseQueue(Generic[T]):
+class BaseSource(Generic[T]):
+    """A queue or a namespace, from which workers take jobs."""
+
+    _kind: SourceKind = "queue"
+
     def __init__(self, client: BaseRegent, name: str, payload: type[T] | None) -> None:
         if not isinstance(name, str):
-            raise TypeError(f"the name of a queue must be a string, not {name!r}")
+            raise TypeError(f"the name of a {self._kind} must be a string, not {name!r}")
+        if not name and self._kind == "namespace":
+            raise ValueError("a namespace needs a name")
         self.name, self._client, self._payload = name, client, payload
 
+    def _plan(self, handler: Callable[[Any], Any], options: Mapping[str, Any], is_batch: bool = False) -> Plan:
+        return Plan.of(Source(self._kind, self.name), self._payload, handler, options, is_batch)
+
+
+class BaseQueue(BaseSource[T]):
     def message(self, data: T, **options: Unpack[MessageOptions]) -> Message[T]:
         """Prepares a message for `push_many` or `job.ack_and_push`."""
         if isinstance(data, Message):
@@ -101,16 +122,22 @@ class BaseQueue(Generic[T]):
             re.sub("_(.)", lambda match: match[1].upper(), name): f"{milliseconds(value)}ms" if isinstance(value, timedelta) else value
             for name, value in options.items()
         }
-        body = encode({"queue": self.name, "mode": "merge", "options": named})
-        if self._client._capture is None:
-            result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
-            for warning in result.get("warnings", ()):
-                log.warning("queue %s: %s", self.name, warning)
+        body = encode({"queue": self.name, "mode": "merge", "labelsFromName": True, "options": named})
+        if self._client._capture is not None:
+            return
+        result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
+        ignored = [name for name, sent in NEW_OPTIONS.items() if named.get(sent) and sent in result.get("ignored", ())]
+        # A broker before 0.6.0 warns about this field, which the application did not send.
+        warnings = [warning for warning in result.get("warnings", ()) if not warning.startswith("labelsFromName")]
+        if limits := [name for name in ignored if name != "priority"]:
+            raise RequestError(f"queue {self.name}: {too_old_for(limits[0])}", 409)
+        for warning in (*warnings, *map(too_old_for, ignored)):
+            log.warning("queue %s: %s", self.name, warning)
 
-    def _schedule(
-        self, name: str, cron: str, data: T, *, time_zone: str = "UTC", partition: str = "Default", headers: Mapping[str, str] | None = None
-    ) -> Steps[None]:
-        operation = timer(Message(self.name, self._checked(data), id=name, partition=partition, headers=headers).item)
+    def _schedule(self, name: str, cron: str, data: T, *, time_zone: str = "UTC", **options: Any) -> Steps[None]:
+        if unknown := options.keys() - ScheduleOptions.__annotations__.keys():
+            raise TypeError(f"unknown option {min(unknown)}; a schedule takes {', '.join(ScheduleOptions.__annotations__)}")
+        operation = timer(Message(self.name, self._checked(data), id=name, **{"partition": "Default", **options}).item)
         if self._client._capture is None:
             yield from send_timers(self._client._api, [{**operation, "timerKey": name, "repeat": {"cron": cron, "timeZone": time_zone}}])
 

@@ -1,5 +1,5 @@
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from time import monotonic
@@ -9,7 +9,7 @@ from . import _sql
 from ._api import Api, Steps, read_object
 from ._errors import TransactionError
 from ._json import Json, encode
-from ._message import ORIGINAL_ID, Message, T, timers
+from ._message import ORIGINAL_ID, Message, T, timers, without_wait
 
 TURN_SECONDS = 0.01
 # The wait for the previous job's commit is bounded, because PostgreSQL would not see a deadlock in it.
@@ -33,9 +33,10 @@ class BaseJob(Generic[T]):
 
     def __init__(self, queue: str, delivery: Json) -> None:
         self._delivery = delivery
-        self.queue = queue
+        self.queue: str = delivery.get("queue", queue)
+        """The job's own queue, also in the worker of a namespace."""
         self.data: T = delivery["data"]
-        self.headers: Mapping[str, str] = delivery.get("headers", {})
+        self.headers = without_wait(delivery.get("headers", {}))
         self.id: str = self.headers.get(ORIGINAL_ID, delivery["transactionId"])
         """The id that the producer gave, also after a replay."""
         self.partition: str = delivery["partition"]
@@ -43,6 +44,8 @@ class BaseJob(Generic[T]):
         """Counts from 1, and omits deliveries in which the job is known not to have started."""
         self.failures: int = delivery.get("failures", 0)
         """How many retries the job has used up."""
+        self.dead_letters_before: int = delivery.get("deadLettersBefore", 0)
+        """With `wait_for_earlier`, how many earlier jobs of the partition are dead letters of this group, up to 10,000. Otherwise 0."""
         self.error: BaseException | None = None
         """What was passed to `fail`."""
 

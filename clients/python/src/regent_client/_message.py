@@ -12,6 +12,7 @@ T = TypeVar("T")
 ORIGINAL_ID = "queen-original-transaction-id"
 # The broker adds this header to a message from SQS, and refuses it from a handler that passes its job's headers on.
 SQS_ATTRIBUTES = "queen-send"
+WAIT = "queen-wait"
 
 
 class MessageOptions(TypedDict, total=False):
@@ -26,6 +27,8 @@ class MessageOptions(TypedDict, total=False):
     """When the message is delivered, instead of `delay`. It needs a time zone."""
     key: str | None
     """Names a message with `delay` or `run_at`. Until it is due, a push with the same key replaces it, and `queue.cancel` removes it."""
+    wait_for_earlier: bool
+    """Runs the job only when its group has finished all earlier jobs of its partition. See `job.dead_letters_before`."""
 
 
 class Message(Generic[T]):
@@ -44,6 +47,7 @@ class Message(Generic[T]):
         delay: float | timedelta | None = None,
         run_at: datetime | None = None,
         key: str | None = None,
+        wait_for_earlier: bool = False,
     ) -> None:
         # Lets a job that a test has made report its `ack_and_push` to the message's client.
         self._capture: Callable[[Message[Any]], None] | None = None
@@ -53,6 +57,8 @@ class Message(Generic[T]):
         if headers and ORIGINAL_ID in headers:
             # A handler passes on the headers of a replayed job, and the broker refuses those that the replay added.
             headers = {name: value for name, value in headers.items() if name not in (ORIGINAL_ID, "queen-only-group")}
+        if wait_for_earlier:
+            headers = {**(headers or {}), WAIT: "earlier"}
         if kept := {name: value for name, value in (headers or {}).items() if name != SQS_ATTRIBUTES}:
             self.item["headers"] = kept
         if delay and milliseconds(delay) > 0:
@@ -81,6 +87,11 @@ class PushResult(NamedTuple):
     id: str
     status: Literal["queued", "duplicate", "buffered", "staged", "failed"]
     error: str | None = None
+
+
+def without_wait(headers: Mapping[str, str]) -> Mapping[str, str]:
+    """The headers that the application sees. With the wait among them, a handler that passes them on would make other jobs wait."""
+    return {name: value for name, value in headers.items() if name != WAIT} if WAIT in headers else headers
 
 
 def timers(messages: Sequence[Message[Any]]) -> list[Json]:

@@ -61,7 +61,7 @@ def send_batch(api: Api, batch: list[Push]) -> Steps[None]:
         for push in batch:
             push.outcome = list(islice(rows, push.count))
     except Exception as error:
-        if len(batch) > 1 and isinstance(error, RequestError) and error.status in (400, 413):
+        if len(batch) > 1 and isinstance(error, RequestError) and error.status in (400, 409, 413):
             # Nothing was stored. Halving finds the calls that caused the error, so that only those fail.
             yield from send_batch(api, batch[: len(batch) // 2])
             yield from send_batch(api, batch[len(batch) // 2 :])

@@ -2,9 +2,11 @@
 
 import importlib
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from ._errors import old_broker_hint
 from ._json import Json, encode
 from ._message import Message, PushResult
 
@@ -67,6 +69,17 @@ def push(messages: list[Message[Any]]) -> Statement:
         return [item["queue"], item.get("partition"), encode(item["payload"]), item["transactionId"], options]
 
     return Statement("queen.push(m->>0, m->>1, m->>2, m->>3, m->4)", encode([row(message.item) for message in messages]))
+
+
+@contextmanager
+def explained() -> Iterator[None]:
+    """Adds a note to the driver's error if the database is too old for a push."""
+    try:
+        yield
+    except Exception as error:
+        if hint := old_broker_hint(str(error)):
+            error.add_note(hint)
+        raise
 
 
 def staged(messages: list[Message[Any]]) -> list[PushResult]:

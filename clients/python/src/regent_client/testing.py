@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypedDict, Unpack
 from ._client import BaseRegent
 from ._job import AsyncJob, BaseJob, Job
 from ._json import encode
-from ._message import Message, T
+from ._message import WAIT, Message, T, without_wait
 
 __all__ = ["Pushed", "Pushes", "capture_pushes", "make_async_job", "make_job"]
 
@@ -27,6 +27,7 @@ class Pushed(NamedTuple):
     delay: float | None
     run_at: datetime | None
     key: str | None
+    wait_for_earlier: bool = False
 
 
 class Pushes(list[Pushed]):
@@ -45,10 +46,11 @@ class Pushes(list[Pushed]):
                 data=item["payload"],
                 id=item["transactionId"],
                 partition=item.get("partition"),
-                headers=item.get("headers", {}),
+                headers=without_wait(item.get("headers", {})),
                 delay=item["delayMs"] / 1000 if "delayMs" in item else None,
                 run_at=datetime.fromisoformat(item["deliverAt"]) if "deliverAt" in item else None,
                 key=item.get("timerKey"),
+                wait_for_earlier=WAIT in item.get("headers", {}),
             )
         )
 
@@ -77,6 +79,7 @@ class _JobFields(TypedDict, total=False):
     headers: Mapping[str, str]
     attempt: int
     failures: int
+    dead_letters_before: int
     created_at: datetime
 
 
@@ -118,6 +121,7 @@ def _fill(job: BaseJob[T], data: T, fields: _JobFields) -> None:
         raise TypeError(f"a job has no field {min(unknown)}")
     named = {"transactionId": fields.get("id", str(uuid.uuid4())), "createdAt": fields.get("created_at", datetime.now(UTC)).isoformat()}
     BaseJob.__init__(job, fields.get("queue", "test"), {"data": data, "partition": "Default", "deliveryAttempt": 1, **fields, **named})
+    job.dead_letters_before = fields.get("dead_letters_before", 0)
 
 
 def _record(messages: Sequence[Message[Any]]) -> None:

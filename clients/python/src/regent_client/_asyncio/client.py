@@ -6,7 +6,7 @@ from time import monotonic
 from typing import Any, Self, Unpack, overload
 
 from .. import _sql
-from .._client import BaseQueue, BaseRegent, ClientOptions, ScheduleOptions
+from .._client import BaseQueue, BaseRegent, BaseSource, ClientOptions, ScheduleOptions
 from .._job import AsyncJob
 from .._message import Message, MessageOptions, PushResult, T, check_key
 from .._pushes import Push, send_timers
@@ -40,6 +40,14 @@ class AsyncRegent(BaseRegent):
         """A queue whose payloads have the given type: a JSON type, a TypedDict, a dataclass or a Pydantic model."""
         return AsyncQueue(self, name, payload)
 
+    @overload
+    def namespace(self, name: str) -> "AsyncNamespace[Any]": ...
+    @overload
+    def namespace(self, name: str, payload: type[T]) -> "AsyncNamespace[T]": ...
+    def namespace(self, name: str, payload: type[T] | None = None) -> "AsyncNamespace[T]":
+        """The queues of a namespace, such as `mail.urgent` and `mail.bulk` for `mail`. Its workers serve the highest `priority` first."""
+        return AsyncNamespace(self, name, payload)
+
     async def request(self, method: str, path: str, body: object = None) -> Any:
         """Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429."""
         return await self._transport.run(self._request(method, path, body))
@@ -47,7 +55,7 @@ class AsyncRegent(BaseRegent):
     async def work(self, *workers: "AsyncWorker", stop: Stop | None = None, until_empty: bool = False) -> None:
         """Runs several `queue.worker(...)` as `queue.work` runs one. They shut down together, also if one of them fails."""
         if not all(isinstance(worker, AsyncWorker) for worker in workers):
-            raise TypeError("each argument of work must come from worker or batch_worker of a queue of AsyncRegent")
+            raise TypeError("each argument of work must come from worker or batch_worker of a queue or namespace of AsyncRegent")
         now = monotonic()
         consumers = {worker._consumer(until_empty, now): worker._client._transport.run for worker in workers}
         with signals.unless(stop) as shutdown:
@@ -75,7 +83,35 @@ class AsyncWorker:
         return Consumer(api, plan, partial(AsyncJob, api, self._client._transport.run), now)
 
 
-class AsyncQueue(BaseQueue[T]):
+class AsyncSource(BaseSource[T]):
+    _client: AsyncRegent
+
+    def worker(self, handler: Callable[[AsyncJob[T]], Awaitable[object]], **options: Unpack[WorkOptions]) -> AsyncWorker:
+        """Prepares what `work` does, for `regent.work`."""
+        return AsyncWorker(self._client, self._plan(handler, options))
+
+    def batch_worker(self, handler: Callable[[list[AsyncJob[T]]], Awaitable[object]], **options: Unpack[BatchOptions]) -> AsyncWorker:
+        """Prepares what `work_batch` does, for `regent.work`."""
+        return AsyncWorker(self._client, self._plan(handler, options, is_batch=True))
+
+    async def work(
+        self, handler: Callable[[AsyncJob[T]], Awaitable[object]], *, stop: Stop | None = None, **options: Unpack[WorkOptions]
+    ) -> None:
+        """Runs jobs until it is cancelled, or the event `stop` is set. Without `stop`, SIGINT and SIGTERM stop it.
+
+        A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
+        broker refuses it.
+        """
+        await self._client.work(self.worker(handler, **options), stop=stop)
+
+    async def work_batch(
+        self, handler: Callable[[list[AsyncJob[T]]], Awaitable[object]], *, stop: Stop | None = None, **options: Unpack[BatchOptions]
+    ) -> None:
+        """Like `work`, but the handler receives a list of jobs. Raising fails all of them, and `job.fail` a single one."""
+        await self._client.work(self.batch_worker(handler, **options), stop=stop)
+
+
+class AsyncQueue(BaseQueue[T], AsyncSource[T]):
     _client: AsyncRegent
 
     async def declare(self, **options: float | str | timedelta) -> None:
@@ -92,7 +128,8 @@ class AsyncQueue(BaseQueue[T]):
         if client._capture is not None:
             return self._captured(prepared, connection)
         if connection is not None:
-            await _sql.push(prepared).run_async(connection)
+            with _sql.explained():
+                await _sql.push(prepared).run_async(connection)
             return _sql.staged(prepared)
         push = Push(prepared, client._api.timeout)
         if push.timers:
@@ -116,26 +153,8 @@ class AsyncQueue(BaseQueue[T]):
     async def unschedule(self, name: str) -> None:
         await self._client._transport.run(self._cancel(name))
 
-    def worker(self, handler: Callable[[AsyncJob[T]], Awaitable[object]], **options: Unpack[WorkOptions]) -> AsyncWorker:
-        """Prepares what `work` does, for `regent.work`."""
-        return AsyncWorker(self._client, Plan.of(self.name, self._payload, handler, options))
 
-    def batch_worker(self, handler: Callable[[list[AsyncJob[T]]], Awaitable[object]], **options: Unpack[BatchOptions]) -> AsyncWorker:
-        """Prepares what `work_batch` does, for `regent.work`."""
-        return AsyncWorker(self._client, Plan.of(self.name, self._payload, handler, options, is_batch=True))
+class AsyncNamespace(AsyncSource[T]):
+    """The queues of a namespace, for workers that serve them by priority. Create it with `regent.namespace`."""
 
-    async def work(
-        self, handler: Callable[[AsyncJob[T]], Awaitable[object]], *, stop: Stop | None = None, **options: Unpack[WorkOptions]
-    ) -> None:
-        """Runs jobs until it is cancelled, or the event `stop` is set. Without `stop`, SIGINT and SIGTERM stop it.
-
-        A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
-        broker refuses it.
-        """
-        await self._client.work(self.worker(handler, **options), stop=stop)
-
-    async def work_batch(
-        self, handler: Callable[[list[AsyncJob[T]]], Awaitable[object]], *, stop: Stop | None = None, **options: Unpack[BatchOptions]
-    ) -> None:
-        """Like `work`, but the handler receives a list of jobs. Raising fails all of them, and `job.fail` a single one."""
-        await self._client.work(self.batch_worker(handler, **options), stop=stop)
+    _kind = "namespace"

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Any, Self, Unpack, overload
 
 from .. import _sql
-from .._client import BaseQueue, BaseRegent, ClientOptions, ScheduleOptions
+from .._client import BaseQueue, BaseRegent, BaseSource, ClientOptions, ScheduleOptions
 from .._job import Job
 from .._message import Message, MessageOptions, PushResult, T, check_key
 from .._pushes import Push, send_timers
@@ -44,6 +44,14 @@ class Regent(BaseRegent):
         """A queue whose payloads have the given type: a JSON type, a TypedDict, a dataclass or a Pydantic model."""
         return Queue(self, name, payload)
 
+    @overload
+    def namespace(self, name: str) -> "Namespace[Any]": ...
+    @overload
+    def namespace(self, name: str, payload: type[T]) -> "Namespace[T]": ...
+    def namespace(self, name: str, payload: type[T] | None = None) -> "Namespace[T]":
+        """The queues of a namespace, such as `mail.urgent` and `mail.bulk` for `mail`. Its workers serve the highest `priority` first."""
+        return Namespace(self, name, payload)
+
     def request(self, method: str, path: str, body: object = None) -> Any:
         """Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429."""
         return self._transport.run(self._request(method, path, body))
@@ -51,7 +59,7 @@ class Regent(BaseRegent):
     def work(self, *workers: "Worker", stop: Stop | None = None, until_empty: bool = False) -> None:
         """Runs several `queue.worker(...)` as `queue.work` runs one. They shut down together, also if one of them fails."""
         if not all(isinstance(worker, Worker) for worker in workers):
-            raise TypeError("each argument of work must come from worker or batch_worker of a queue of Regent")
+            raise TypeError("each argument of work must come from worker or batch_worker of a queue or namespace of Regent")
         now = monotonic()
         consumers = {worker._consumer(until_empty, now): worker._client._transport for worker in workers}
         with signals.unless(stop) as shutdown:
@@ -78,7 +86,31 @@ class Worker:
         return Consumer(api, plan, partial(Job, api, self._client._transport.run), now)
 
 
-class Queue(BaseQueue[T]):
+class Source(BaseSource[T]):
+    _client: Regent
+
+    def worker(self, handler: Callable[[Job[T]], object], **options: Unpack[WorkOptions]) -> Worker:
+        """Prepares what `work` does, for `regent.work`."""
+        return Worker(self._client, self._plan(handler, options))
+
+    def batch_worker(self, handler: Callable[[list[Job[T]]], object], **options: Unpack[BatchOptions]) -> Worker:
+        """Prepares what `work_batch` does, for `regent.work`."""
+        return Worker(self._client, self._plan(handler, options, is_batch=True))
+
+    def work(self, handler: Callable[[Job[T]], object], *, stop: Stop | None = None, **options: Unpack[WorkOptions]) -> None:
+        """Runs jobs in threads until the event `stop` is set. Without `stop`, a call in the main thread handles SIGINT and SIGTERM.
+
+        A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
+        broker refuses it.
+        """
+        self._client.work(self.worker(handler, **options), stop=stop)
+
+    def work_batch(self, handler: Callable[[list[Job[T]]], object], *, stop: Stop | None = None, **options: Unpack[BatchOptions]) -> None:
+        """Like `work`, but the handler receives a list of jobs. Raising fails all of them, and `job.fail` a single one."""
+        self._client.work(self.batch_worker(handler, **options), stop=stop)
+
+
+class Queue(BaseQueue[T], Source[T]):
     _client: Regent
 
     def declare(self, **options: float | str | timedelta) -> None:
@@ -95,7 +127,8 @@ class Queue(BaseQueue[T]):
         if client._capture is not None:
             return self._captured(prepared, connection)
         if connection is not None:
-            _sql.push(prepared).run(connection)
+            with _sql.explained():
+                _sql.push(prepared).run(connection)
             return _sql.staged(prepared)
         push = Push(prepared, client._api.timeout)
         if push.timers:
@@ -119,22 +152,8 @@ class Queue(BaseQueue[T]):
     def unschedule(self, name: str) -> None:
         self._client._transport.run(self._cancel(name))
 
-    def worker(self, handler: Callable[[Job[T]], object], **options: Unpack[WorkOptions]) -> Worker:
-        """Prepares what `work` does, for `regent.work`."""
-        return Worker(self._client, Plan.of(self.name, self._payload, handler, options))
 
-    def batch_worker(self, handler: Callable[[list[Job[T]]], object], **options: Unpack[BatchOptions]) -> Worker:
-        """Prepares what `work_batch` does, for `regent.work`."""
-        return Worker(self._client, Plan.of(self.name, self._payload, handler, options, is_batch=True))
+class Namespace(Source[T]):
+    """The queues of a namespace, for workers that serve them by priority. Create it with `regent.namespace`."""
 
-    def work(self, handler: Callable[[Job[T]], object], *, stop: Stop | None = None, **options: Unpack[WorkOptions]) -> None:
-        """Runs jobs in threads until the event `stop` is set. Without `stop`, a call in the main thread handles SIGINT and SIGTERM.
-
-        A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
-        broker refuses it.
-        """
-        self._client.work(self.worker(handler, **options), stop=stop)
-
-    def work_batch(self, handler: Callable[[list[Job[T]]], object], *, stop: Stop | None = None, **options: Unpack[BatchOptions]) -> None:
-        """Like `work`, but the handler receives a list of jobs. Raising fails all of them, and `job.fail` a single one."""
-        self._client.work(self.batch_worker(handler, **options), stop=stop)
+    _kind = "namespace"

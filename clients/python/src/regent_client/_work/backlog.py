@@ -55,16 +55,18 @@ class Backlog:
         """Takes up to `size` jobs, and none from a lost lane.
 
         A job that has failed runs alone, so that one bad job cannot use up the retries of its whole batch.
+        A job that waits for earlier ones runs after their batch.
         """
         parts: list[tuple[Lane, list[Json]]] = []
         room = size
         while room and self.ready:
-            lane, taken = self.ready[0], []
+            lane = self.ready[0]
+            taken: list[Json] = []
             is_lost, runs_alone = lane.is_lost(now), lane.deliveries[0].get("failures")
             if runs_alone and room < size:
                 break
             self.jobs -= len(self.ready.popleft().deliveries)
-            while room and lane.deliveries and not is_lost:
+            while room and lane.deliveries and not is_lost and not (taken and "deadLettersBefore" in lane.deliveries[0]):
                 taken.append(lane.deliveries.popleft())
                 room = 0 if runs_alone else room - 1
             parts.append((lane, taken))

@@ -22,8 +22,9 @@ TICK_SECONDS = 0.1
 DECAY_SECONDS = 0.25
 # The pause after an empty pop that did not wait, as in pop maintenance mode.
 POLL_PAUSE_SECONDS = 0.5
-# Jobs that have waited this long for a slot are handed back to other workers.
-WAIT_MAX_SECONDS = 1
+# Jobs that have waited this long for a slot are handed back to other workers. In a namespace, a pop that was sized for quick jobs can
+# bring slow ones from another queue, which must not keep urgent jobs waiting.
+WAIT_MAX_SECONDS = {"queue": 1, "namespace": 0.25}
 # A pop this young may be about to return jobs, which would stay leased if it were cancelled.
 POP_GRACE_SECONDS = 1
 LAST_ACKS_SECONDS = 4
@@ -33,13 +34,14 @@ ABANDONED_MAX = 10
 
 
 class Consumer:
-    """The state of the work on one queue. A runner sends its `exchanges`, and calls the handler between `take` and `finish`."""
+    """The state of the work on one source. A runner sends its `exchanges`, and calls the handler between `take` and `finish`."""
 
     def __init__(self, api: Api, plan: Plan, make_job: Callable[[str, Json], BaseJob[Any]], now: float) -> None:
         self.plan, self._api, self._make_job = plan, api, make_job
         self.failure: BaseException | None = None
         # When the latest pop began, if it found nothing.
         self.empty_at = -math.inf
+        self._wait_max = WAIT_MAX_SECONDS[plan.source.kind]
         self._pace, self._backlog = Pace(plan.concurrency), Backlog()
         self._pops, self._acks = Pops(api, plan), Acks(api, plan, self._checked)
         # A handler that was given up after its ack from SQL may still hold a lock. Its nack must not hold up the other acks.
@@ -95,7 +97,7 @@ class Consumer:
         parts = []
         for lane, deliveries in self._backlog.take(self.plan.size, now) if self.startable(now) else ():
             if deliveries:
-                parts.append((lane, [self._make_job(self.plan.queue, delivery) for delivery in deliveries]))
+                parts.append((lane, [self._make_job(self.plan.source.name, delivery) for delivery in deliveries]))
             else:
                 self._release(lane, now)
         if not parts:
@@ -151,24 +153,26 @@ class Consumer:
             return
         if refusal := self._pops.inspect(popped):
             self._fail(refusal, now)
-        deliveries = popped["messages"]
+        deliveries, is_usable = popped["messages"], self._pops.is_usable(popped)
         self.empty_at = -math.inf if deliveries else self._popped_at
         if len(deliveries) < batch:
             self._pace.decay()
         if deliveries:
             self._tick_if_due(now)
-            self._accept(Lease(popped["leaseId"], bool(self._pops.ordered), self.plan.lease_seconds, now, self._stalled), deliveries, now)
-        elif now - self._popped_at < self._pops.seconds / 2:
+            # As unordered jobs, all are handed back singly, which suits either kind of queue.
+            lease = Lease(popped["leaseId"], bool(self._pops.ordered) and is_usable, self.plan.lease_seconds, now, self._stalled)
+            self._accept(lease, deliveries, is_usable, now)
+        if not is_usable or (not deliveries and now - self._popped_at < self._pops.seconds / 2):
             self._pop_after = now + POLL_PAUSE_SECONDS
 
-    def _accept(self, lease: Lease, deliveries: list[Json], now: float) -> None:
+    def _accept(self, lease: Lease, deliveries: list[Json], is_usable: bool, now: float) -> None:
         ambiguous = has_repeated_ids(deliveries)
         self._leases.add(lease)
         self._holds_jobs |= lease.holds_jobs(now)
         self._pace.ordered = lease.ordered
         self._pace.singles = len(deliveries) if ambiguous else max(self._pace.singles - 1, 0)
         for lane in lease.split(deliveries):
-            if ambiguous or self._is_stopping:
+            if ambiguous or not is_usable or self._is_stopping:
                 self._acks.add(lane, lane.deliveries[0], NOT_STARTED, now)
                 lease.users -= 1
             else:
@@ -222,7 +226,7 @@ class Consumer:
     def _checked(self, lane: Lane, code: str | None, now: float) -> None:
         lane.checks -= 1
         if code is None:
-            log.warning("a job of queue %s is not complete, because its handler's own ack did not commit", self.plan.queue)
+            log.warning("a job of %s is not complete, because its handler's own ack did not commit", self.plan.source)
         if code == "rejected":
             lane.lost = True
         elif code != "already_completed":
@@ -233,8 +237,10 @@ class Consumer:
 
     def _proceed(self, lane: Lane, now: float) -> None:
         # A long lane was taken for quick jobs. If they turn out slow, it must not keep other partitions waiting.
-        is_overlong = lane.length > self.plan.concurrency * self.plan.size and now - lane.lease.received_at > WAIT_MAX_SECONDS
-        if lane.deliveries and not is_overlong:
+        is_long = lane.length > self.plan.concurrency * self.plan.size
+        # An urgent job may need the only free slot.
+        is_in_the_way = self.plan.source.kind == "namespace" and self._free_slots() <= 1
+        if lane.deliveries and not ((is_long or is_in_the_way) and now - lane.lease.received_at > self._wait_max):
             self._backlog.resume(lane)
         else:
             self._release(lane, now)
@@ -260,7 +266,7 @@ class Consumer:
             if self._runs:
                 self._pace.decay()
         if len(self._backlog.ready) > self._free_slots() * self.plan.size:
-            cutoff = now - WAIT_MAX_SECONDS - self.plan.wait
+            cutoff = now - self._wait_max - self.plan.wait
             for lane in self._backlog.remove(lambda lane: lane.lease.received_at < cutoff and not lane.has_begun):
                 self._release(lane, now)
         self._watch_leases(now)
@@ -295,7 +301,7 @@ class Consumer:
             self._timed_out.remove(run)
             self._abandoned.add(run)
         if len(self._abandoned) > max(ABANDONED_MAX, self.plan.concurrency) and not self.failure:
-            error = RegentError(f"{len(self._abandoned)} abandoned handlers of queue {self.plan.queue} still run; restart the process")
+            error = RegentError(f"{len(self._abandoned)} abandoned handlers of {self.plan.source} still run; restart the process")
             # `asyncio.run` waits for those handlers before it raises the error.
             log.error("%s", error)
             self._fail(error, now)

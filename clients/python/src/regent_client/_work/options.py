@@ -3,7 +3,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, Self, TypedDict
+from typing import Any, Literal, NamedTuple, Self, TypedDict
 
 from .._message import milliseconds
 
@@ -11,6 +11,15 @@ DEFAULT_GROUP = "__QUEUE_MODE__"
 DELAY_MAX = timedelta(days=30)
 SIZE_MAX = 10_000
 Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
+SourceKind = Literal["queue", "namespace"]
+
+
+class Source(NamedTuple):
+    kind: SourceKind
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
 
 
 class WorkOptions(TypedDict, total=False):
@@ -47,9 +56,9 @@ class BatchOptions(WorkOptions, total=False):
 
 @dataclass(frozen=True)
 class Plan:
-    """A queue with its handler and checked options."""
+    """A queue or namespace with its handler and checked options."""
 
-    queue: str
+    source: Source
     payload: Any
     handler: Callable[[Any], Any]
     is_batch: bool = False
@@ -68,7 +77,7 @@ class Plan:
     newest_only: bool = False
 
     @classmethod
-    def of(cls, queue: str, payload: Any, handler: Callable[[Any], Any], options: Mapping[str, Any], is_batch: bool = False) -> Self:
+    def of(cls, source: Source, payload: Any, handler: Callable[[Any], Any], options: Mapping[str, Any], is_batch: bool = False) -> Self:
         """An option that is None has its default, because it usually comes from a variable that is not set."""
         known = (BatchOptions if is_batch else WorkOptions).__annotations__
         if unknown := options.keys() - known.keys():
@@ -76,7 +85,7 @@ class Plan:
         given = {name: value for name, value in options.items() if value is not None and (name, value) != ("group", "")}
         if isinstance(given.get("wait"), timedelta):
             given["wait"] = given["wait"].total_seconds()
-        return cls(queue, payload, handler, is_batch, given.pop("size", 100 if is_batch else 1), **given)
+        return cls(source, payload, handler, is_batch, given.pop("size", 100 if is_batch else 1), **given)
 
     def __post_init__(self) -> None:
         if not callable(self.handler):
@@ -97,6 +106,8 @@ class Plan:
         ):
             if not is_valid:
                 raise ValueError(f"{name} must be {expected}, not {getattr(self, name)!r}")
+        if self.newest_only and self.source.kind == "namespace":
+            raise ValueError("newest_only needs a single queue, not a namespace")
         if self.newest_only and self.group == DEFAULT_GROUP:
             raise ValueError("newest_only needs a named group")
 

@@ -27,7 +27,9 @@ class Pops:
             "timeout": int(self.seconds * 1000),
             **({"conflation": "true"} if plan.newest_only else {}),
         }
-        self._path = f"/api/v1/pop/queue/{quote(plan.queue, safe='')}?{urlencode(query, quote_via=quote)}&wait=true&details=true"
+        name = quote(plan.source.name, safe="")
+        route = f"/queue/{name}?" if plan.source.kind == "queue" else f"?namespace={name}&"
+        self._path = f"/api/v1/pop{route}{urlencode(query, quote_via=quote)}&wait=true&details=true"
         # The kind of the latest batch from a broker that reports it.
         self.ordered: bool | None = None
         self._warned: set[str] = set()
@@ -41,24 +43,31 @@ class Pops:
     def inspect(self, popped: Json) -> RegentError | None:
         """Returns the reason why the worker cannot go on, if there is one."""
         plan, messages = self._plan, popped["messages"]
-        if messages and "ordered" in popped:
+        if messages and "ordered" in popped and self.is_usable(popped):
             self.ordered = popped["ordered"]
         elif messages and self.ordered is None:
             return RegentError("the broker is too old: this client needs Regent 0.6.0 or newer to run a worker")
+        elif not self.is_usable(popped):
+            self._warn_once("a broker is older than Regent 0.6.0, and does not name the queues of its jobs, so they are handed back")
+            self._api.move_workers()
         elif messages:
             self._warn_once("a broker is older than Regent 0.6.0, and ignores retry_delays and max_deliveries")
         if plan.newest_only and popped.get("conflationConflict"):
-            return RequestError(f"group {plan.group} has already read queue {plan.queue} without newest_only, so use a new group", 409)
+            return RequestError(f"group {plan.group} has already read {plan.source} without newest_only, so use a new group", 409)
         if popped.get("conflation") and not plan.newest_only:
             self._warn_once(f"group {plan.group} skips older jobs, because its first pop chose newest_only")
         if popped.get("conflation") and any(one.get("skipped") and one["partition"] == "Default" for one in messages):
             self._warn_once("newest_only skipped jobs in the partition Default, which all jobs without a partition share")
         return None
 
+    def is_usable(self, popped: Json) -> bool:
+        """The handler of a namespace relies on `job.queue`."""
+        return self._plan.source.kind == "queue" or all("queue" in one for one in popped["messages"])
+
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            log.warning("queue %s: %s", self._plan.queue, text)
+            log.warning("%s: %s", self._plan.source, text)
 
 
 def _read(response: Response) -> Json:

@@ -30,7 +30,7 @@ class Run:
 
     def __str__(self) -> str:
         others = f" and {len(self.jobs) - 1} more" if len(self.jobs) > 1 else ""
-        return f"job {self.jobs[0].id}{others} of queue {self._plan.queue}"
+        return f"job {self.jobs[0].id}{others} of queue {self.jobs[0].queue}"
 
     def __enter__(self) -> None:
         pass
