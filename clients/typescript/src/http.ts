@@ -83,7 +83,9 @@ export class Http {
       } catch (thrown) {
         signal?.throwIfAborted();
         const awaitsToken = purpose === "work" && this.#isStaleToken(thrown);
-        if (awaitsToken && performance.now() - (refusedAt ??= performance.now()) > this.timeoutMs) throw thrown;
+        // Only consecutive refusals count, because a token can expire again during a long outage.
+        refusedAt = awaitsToken ? (refusedAt ?? performance.now()) : undefined;
+        if (refusedAt !== undefined && performance.now() - refusedAt > this.timeoutMs) throw thrown;
         const error = awaitsToken ? new TokenError(thrown.message, thrown.status) : thrown;
         if (!(error instanceof UnavailableError)) throw error;
         const changedNothing = error.status === 429 || error instanceof TokenError;

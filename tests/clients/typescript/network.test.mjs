@@ -61,6 +61,15 @@ describe("the network", { concurrency: true }, () => {
     assert.ok(s.warned(/token function failed.*unreachable/));
   });
 
+  scenario("a worker outlasts a stale token both before and after an outage", async (s) => {
+    const statuses = [204, 401, 502, 502, 502, 401];
+    const url = await s.proxy(({ route }) => route === "pop" && [statuses.shift(), ""]);
+    s.connect({ url, token: () => process.env.REGENT_TOKEN, timeoutMs: 500 });
+    await s.push("a");
+    await new Promise((resolve, reject) => s.work(resolve).catch(reject));
+    assert.deepEqual(statuses, []);
+  });
+
   scenario("a token function that hangs does not hang a push", async (s) => {
     s.connect({ token: never, timeoutMs: 100 });
     await assert.rejects(s.queue.push(1), { name: "UnavailableError", message: /token function/ });
