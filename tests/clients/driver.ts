@@ -2,12 +2,12 @@
 import { rejects } from "node:assert/strict";
 import { existsSync, readFileSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { DeadLetter, Regent, RetryLater, type Connection, type Job } from "regent-client";
+import { DeadLetter, Regent, RetryLater, type Connection, type Job, type QueueOptions } from "regent-client";
 
 interface Task {
   gate?: string;
   fail?: string;
-  act?: "crash" | "later" | "dead" | "forward" | "subtask";
+  act?: "crash" | "later" | "dead" | "forward" | "relay" | "subtask";
   sql?: string;
 }
 
@@ -39,7 +39,8 @@ async function handle(job: Job<Task>) {
   const first = !seen.has(job.id);
   const next = regent.queue(`${order.queue}.next`);
   seen.add(job.id);
-  emit("start", { id: job.id, partition: job.partition, headers: job.headers, data: job.data });
+  const { id, partition, headers, data, deadLettersBefore } = job;
+  emit("start", { id, queue: job.queue, partition, headers, data, deadLettersBefore });
   while (gate && !existsSync(gate)) {
     if (job.signal.aborted) return emit("interrupted", { id: job.id });
     await sleep(50);
@@ -49,6 +50,9 @@ async function handle(job: Job<Task>) {
   if (act === "subtask") await Promise.all([Promise.reject(new Error("subtask"))]);
   if (act === "dead") throw new DeadLetter("hopeless");
   if (act === "forward") await job.ackAndPush(next.message({}, { id: "forwarded" }));
+  if (act === "relay") {
+    await job.ackAndPush(next.message({}, { id: "plain", headers }), next.message({}, { id: "waits", headers, waitForEarlier: true }));
+  }
   if (sql) {
     await transaction(sql, async (connection) => {
       await next.push({ text: "'\0é" }, { id: `${job.id}-${first ? "first" : "second"}`, headers: { by: "sql" }, connection });
@@ -60,12 +64,30 @@ async function handle(job: Job<Task>) {
   emit("end", { id: job.id });
 }
 
+async function pushFollowUps() {
+  const options = { partition: "w", waitForEarlier: true };
+  await queue.push({}, { ...options, id: "push" });
+  await queue.pushMany([{ ...options, data: {}, id: "many" }]);
+  await queue.push({}, { ...options, id: "delayed", delayMs: 10 });
+  await queue.push({}, { ...options, id: "keyed", key: "k", delayMs: 0 });
+  await transaction(order.sql, async (connection) => void (await queue.push({}, { ...options, id: "sql", connection })));
+  await queue.schedule("yearly", "0 0 29 2 *", {}, options);
+}
+
 try {
   if (order.command === "work") {
-    await queue.work(handle, { group: "g", concurrency: order.concurrency, leaseSeconds: order.lease, shutdownSeconds: order.shutdown });
+    const { concurrency, lease: leaseSeconds, shutdown: shutdownSeconds, untilEmpty } = order;
+    const source = order.namespace ? regent.namespace<Task>(order.namespace) : queue;
+    await source.work(handle, { group: "g", concurrency, leaseSeconds, shutdownSeconds, untilEmpty });
+  } else if (order.command === "configure") {
+    for (const [name, options] of Object.entries<QueueOptions>(order.queues)) await regent.queue(name).declare(options);
+  } else if (order.command === "follow_ups") {
+    await pushFollowUps();
   } else if (order.command === "push") {
-    const items: { data: Task; delay?: number }[] = order.items;
-    const pushes = items.map(({ data, delay, ...options }) => queue.push(data, { ...options, delayMs: delay && delay * 1000 }));
+    const items: { data: Task; delay?: number; wait?: boolean }[] = order.items;
+    const pushes = items.map(({ data, delay, wait, ...options }) =>
+      queue.push(data, { ...options, delayMs: delay && delay * 1000, waitForEarlier: wait }),
+    );
     for (const one of await Promise.allSettled(pushes)) emit("pushed", { status: "value" in one ? one.value.status : one.reason.name });
   } else {
     await queue.declare({ retryDelay: "2s" });
@@ -74,6 +96,6 @@ try {
     emit("response", { body: await regent.request("GET", order.path) });
   }
 } catch (error) {
-  emit("error", { name: (error as Error).name });
+  emit("error", { name: (error as Error).name, message: (error as Error).message });
   throw error;
 }

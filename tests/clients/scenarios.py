@@ -245,7 +245,7 @@ def restarts(case):
 
 ON_BOTH_KINDS = (slow_jobs, killed, crashing_job, sigterm, two_brokers, failures, rollbacks)
 # Pairs of a scenario and whether its queue is ordered. The slowest come first.
-SCENARIOS = [
+BASICS = [
     *itertools.product(ON_BOTH_KINDS, (True, False)),
     *((scenario, True) for scenario in (slow_broker, lost_lease, repeated_ids, pushes, push_faults, declarations, refusals)),
     (empty_pops, True),

@@ -76,7 +76,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         gateway = self.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        exchange = Exchange(self.path.split("/")[3], self.headers["Authorization"], json.loads(body or "null"), time.monotonic())
+        route = self.path.partition("?")[0].split("/")[3]
+        exchange = Exchange(route, self.headers["Authorization"], json.loads(body or "null"), time.monotonic())
         gateway.exchanges.append(exchange)
 
         def forward():

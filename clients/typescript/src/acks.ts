@@ -30,6 +30,7 @@ interface Ack {
   lane: Lane;
   /** Set if the sender expects a rejection, which then says nothing about the lane. */
   resolve?: (verdict: Verdict) => void;
+  isDone?: true;
 }
 
 export const NOT_STARTED: Nack = { status: "retry", started: false };
@@ -48,6 +49,7 @@ export class Acks {
   readonly #batcher = new Batcher<Ack>((acks) => this.#flush(acks));
   /** These acks can wait for an open transaction, and must not hold up the others. */
   readonly #lockedBatcher = new Batcher<Ack>((acks) => this.#flush(acks));
+  #latest: Ack | undefined;
 
   constructor(private readonly worker: WorkerContext) {}
 
@@ -61,7 +63,14 @@ export class Acks {
     return new Promise((resolve) => this.#enqueue({ lane, json: ackJson(delivery, { ...nack, probe: true }), resolve }));
   }
 
+  /** Returns a condition that holds once the present acks are done, apart from those that can wait for a transaction. */
+  barrier(): () => boolean {
+    const latest = this.#latest;
+    return () => !latest || latest.isDone === true;
+  }
+
   #enqueue(ack: Ack): void {
+    if (!ack.lane.mayBeLocked) this.#latest = ack;
     ack.lane.lease.users++;
     this.unconfirmed++;
     (ack.lane.mayBeLocked ? this.#lockedBatcher : this.#batcher).add(ack);
@@ -78,9 +87,11 @@ export class Acks {
       this.worker.report(error);
     }
     for (const ack of acks) {
+      ack.isDone = true;
       ack.lane.lease.users--;
       ack.resolve?.("retryable");
     }
+    if (this.#latest?.isDone) this.#latest = undefined;
     this.unconfirmed -= acks.length;
     this.worker.wake();
   }

@@ -1,8 +1,11 @@
 import { isLost, isRetry, type Lane } from "./lease.js";
-import type { BatchLimits } from "./work-options.js";
+import type { BatchLimits, SourceName } from "./work-options.js";
 
-/** Jobs that have waited this long for a slot are handed back to other workers. */
-export const WAIT_MAX_MS = 1000;
+/**
+ * Jobs that have waited this long for a slot are handed back to other workers. In a namespace, a pop that was sized for quick jobs
+ * can bring slow ones from another queue, which must not keep urgent jobs waiting.
+ */
+export const WAIT_MAX_MS: Record<SourceName["kind"], number> = { queue: 1000, namespace: 250 };
 
 /** The lanes that a worker has popped, and the order in which they start. */
 export class Backlog {
@@ -16,7 +19,10 @@ export class Backlog {
   /** Lanes that were delivered while an earlier handler with their key still runs, as after a lost lease. */
   #held: Lane[] = [];
 
-  constructor(private readonly batch?: BatchLimits) {}
+  constructor(
+    private readonly batch?: BatchLimits,
+    private readonly waitMaxMs = WAIT_MAX_MS.queue,
+  ) {}
 
   get isEmpty(): boolean {
     return this.#busy.size === 0;
@@ -55,9 +61,14 @@ export class Backlog {
     if (index >= 0) this.add(this.#held.splice(index, 1)[0] as Lane);
   }
 
+  /** Whether the next lane has waited too long for a slot. */
+  isOverdue(now: number): boolean {
+    return this.#ready[0] !== undefined && this.#hasWaitedTooLong(this.#ready[0], now);
+  }
+
   /** Removes and returns the lanes that are lost or have waited too long for a slot. At the time `Infinity`, those are all. */
   evict(now: number): Lane[] {
-    const isStale = (lane: Lane) => isLost(lane, now) || now - lane.lease.receivedAt > WAIT_MAX_MS + (this.batch?.waitMs ?? 0);
+    const isStale = (lane: Lane) => isLost(lane, now) || this.#hasWaitedTooLong(lane, now);
     const lost = this.#held.filter((lane) => isLost(lane, now));
     const stale = this.#ready.filter(isStale);
     this.#held = this.#held.filter((lane) => !isLost(lane, now));
@@ -68,5 +79,9 @@ export class Backlog {
       this.finish(lane);
     }
     return [...stale, ...lost];
+  }
+
+  #hasWaitedTooLong(lane: Lane, now: number): boolean {
+    return now - lane.lease.receivedAt > this.waitMaxMs + (this.batch?.waitMs ?? 0);
   }
 }

@@ -3,6 +3,7 @@ import { encode } from "./json.js";
 import { Log, type Logger } from "./log.js";
 import { Outbox, outboxes } from "./outbox.js";
 import { Queue } from "./queue.js";
+import { Namespace } from "./source.js";
 import { runWorkers, type WorkerDefinition } from "./workers.js";
 
 export interface ClientOptions extends HttpOptions {
@@ -32,6 +33,12 @@ export class Regent {
   queue<T = unknown>(name: string, parse?: (data: unknown) => T): Queue<T> {
     if (name == null) throw new TypeError("a queue needs a name");
     return new Queue(name, this.#http, this.#outbox, parse);
+  }
+
+  /** The queues whose names begin with `name` and a dot, for workers that serve them by priority. `job.queue` tells them apart. */
+  namespace<T = unknown>(name: string, parse?: (data: unknown) => T): Namespace<T> {
+    if (typeof name !== "string" || name === "") throw new TypeError("a namespace needs a name");
+    return new Namespace(name, this.#http, parse);
   }
 
   /** Runs the results of `queue.worker` and `queue.batchWorker` with one shutdown. An error that stops one of them stops all. */

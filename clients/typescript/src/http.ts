@@ -98,6 +98,11 @@ export class Http {
     }
   }
 
+  /** Sends a worker's next requests to another broker, if there is one. */
+  moveWorkers(): void {
+    this.#current.work = (this.#current.work + 1) % this.#brokers.length;
+  }
+
   /** A token function that has worked before may soon replace an expired token. */
   #isStaleToken(error: unknown): error is AuthError {
     return error instanceof AuthError && error.status === 401 && this.#hasSucceeded && typeof this.#options.token === "function";

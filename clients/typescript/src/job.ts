@@ -4,7 +4,7 @@ import { TransactionError } from "./errors.js";
 import type { Http } from "./http.js";
 import { encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
-import { ORIGINAL_ID_HEADER, type Message } from "./message.js";
+import { ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
 import { hasField } from "./responses.js";
 import { ackAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
 import { timersFor } from "./timers.js";
@@ -18,6 +18,7 @@ export interface Job<T = unknown> {
   readonly data: T;
   /** The id that the producer gave, also after a replay. */
   readonly id: string;
+  /** The job's own queue, also in the worker of a namespace. */
   readonly queue?: string;
   readonly partition: string;
   readonly headers: Readonly<Record<string, string>>;
@@ -25,6 +26,8 @@ export interface Job<T = unknown> {
   readonly attempt: number;
   /** How often the job has failed. This is its last try if the number equals the queue's `retryLimit`. */
   readonly failures?: number;
+  /** With `waitForEarlier`, how many earlier jobs of the partition are dead letters of this group, up to 10,000. Otherwise 0. */
+  readonly deadLettersBefore?: number;
   readonly createdAt: Date;
   /** Aborted at the time limit, when the lease is lost, or when the shutdown deadline passes. Another worker may then run the job. */
   readonly signal: AbortSignal;
@@ -49,6 +52,7 @@ export class RunningJob implements BatchJob {
   readonly headers: Record<string, string>;
   readonly attempt: number;
   readonly failures: number;
+  readonly deadLettersBefore: number;
   /** How far the handler has got in acknowledging the job by itself. A `staged` ack may have been rolled back since. */
   ownAck: "none" | "tried" | "staged" | "committed" = "none";
   /** The error of the latest `ack`, which has aborted the handler's transaction. */
@@ -83,11 +87,12 @@ export class RunningJob implements BatchJob {
     this.#lane = lane;
     const { delivery } = this;
     this.data = delivery.data;
-    this.headers = delivery.headers ?? {};
+    this.headers = withoutWait(delivery.headers) ?? {};
     this.id = this.headers[ORIGINAL_ID_HEADER] ?? delivery.transactionId;
     this.partition = delivery.partition;
     this.attempt = delivery.attempt ?? delivery.deliveryAttempt;
     this.failures = delivery.failures ?? delivery.deliveryAttempt - 1;
+    this.deadLettersBefore = delivery.deadLettersBefore ?? 0;
   }
 
   get lane(): Lane {

@@ -14,6 +14,9 @@ export interface Delivery {
   attempt?: number;
   failures?: number;
   skipped?: number;
+  deadLettersBefore?: number;
+  /** Only in a pop by namespace. */
+  queue?: string;
 }
 
 /** Jobs that run one after another: a partition's part of a pop, or a single job of an unordered queue. */

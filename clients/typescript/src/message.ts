@@ -12,6 +12,8 @@ export interface MessageOptions {
   runAt?: Date;
   /** Names a delayed job within its queue. Until it is due, a push with the same key replaces it, and `queue.cancel` removes it. */
   key?: string;
+  /** Runs the job only when its group has finished all earlier jobs of its partition. See `job.deadLettersBefore`. */
+  waitForEarlier?: boolean;
 }
 
 /** A message that is ready to be pushed. Create it with `queue.message`. */
@@ -34,8 +36,18 @@ export interface PushResult {
 }
 
 export const ORIGINAL_ID_HEADER = "queen-original-transaction-id";
+const WAIT_HEADER = "queen-wait";
+/** The broker refuses these in a push, so a handler that passes `job.headers` on would fail for jobs from a replay or from SQS. */
 const BROKER_HEADERS = [ORIGINAL_ID_HEADER, "queen-only-group", "queen-send"];
-export const MESSAGE_OPTIONS = ["partition", "id", "headers", "delayMs", "runAt", "key"] satisfies (keyof MessageOptions)[];
+export const MESSAGE_OPTIONS = [
+  "partition",
+  "id",
+  "headers",
+  "delayMs",
+  "runAt",
+  "key",
+  "waitForEarlier",
+] satisfies (keyof MessageOptions)[];
 
 export function createMessage<T>(queue: string, payload: T, options: MessageOptions, commonHeaders?: Record<string, string>): Message<T> {
   const { id, partition, delayMs, runAt } = options;
@@ -47,17 +59,26 @@ export function createMessage<T>(queue: string, payload: T, options: MessageOpti
     transactionId: id || uuidV7(),
     payload,
     partition,
-    headers: withoutBrokerHeaders(commonHeaders ? { ...commonHeaders, ...options.headers } : options.headers),
+    headers: headersToSend(options, commonHeaders),
     delayMs: delayMs && delayMs > 0 ? delayMs : undefined,
     ...(runAt && { deliverAt: runAt.toISOString() }),
     ...(key && { key }),
   };
 }
 
-/** The broker refuses these headers in a push, so a handler that passes `job.headers` on would fail for jobs from a replay or SQS. */
-export function withoutBrokerHeaders(headers: Message["headers"]): Message["headers"] {
-  if (!headers || BROKER_HEADERS.every((name) => headers[name] === undefined)) return headers;
-  return Object.fromEntries(Object.entries(headers).filter(([name]) => !BROKER_HEADERS.includes(name)));
+export function headersToSend({ headers, waitForEarlier }: MessageOptions, commonHeaders?: Record<string, string>): Message["headers"] {
+  const given = without(commonHeaders ? { ...commonHeaders, ...headers } : headers, BROKER_HEADERS);
+  return waitForEarlier ? { ...given, [WAIT_HEADER]: "earlier" } : given;
+}
+
+/** The headers that the application sees. If they included the wait, a handler that passes them on would make other jobs wait. */
+export function withoutWait(headers: Message["headers"]): Message["headers"] {
+  return without(headers, [WAIT_HEADER]);
+}
+
+function without(headers: Message["headers"], names: string[]): Message["headers"] {
+  if (!headers || names.every((name) => headers[name] === undefined)) return headers;
+  return Object.fromEntries(Object.entries(headers).filter(([name]) => !names.includes(name)));
 }
 
 export function checkPayload(payload: unknown): void {

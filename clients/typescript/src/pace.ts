@@ -22,6 +22,11 @@ export class Pace {
     this.#recent >>= 1;
   }
 
+  /** Takes nothing in advance until further jobs have finished. */
+  reset(): void {
+    this.#recent = 0;
+  }
+
   /** The size of the next pop, or 0 if it should wait. */
   batch(freeSlots: number, waiting: number): number {
     if (this.singles > 0) return Math.min(freeSlots, 1);

@@ -1,6 +1,7 @@
 import type { WorkerContext } from "./context.js";
 import { RegentError, RequestError } from "./errors.js";
 import { Lease, type Delivery } from "./lease.js";
+import { tooOldFor } from "./old-brokers.js";
 import { field } from "./responses.js";
 
 export const POLL_MS = 20_000;
@@ -15,6 +16,13 @@ interface Popped {
   conflation?: boolean;
 }
 
+export interface Pop {
+  lease: Lease;
+  deliveries: Delivery[];
+  /** False if the jobs must be handed back, because the broker is too old for them to run. */
+  isUsable: boolean;
+}
+
 /** Pops for a worker, and stops it if the broker or the group cannot do what it asks. */
 export class Pops {
   readonly #path: string;
@@ -23,46 +31,64 @@ export class Pops {
   #ordered: boolean | undefined;
 
   constructor(private readonly worker: WorkerContext) {
-    const { queue, group, start, leaseSeconds, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
+    const { source, group, start, leaseSeconds, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
     this.#waitMs = untilEmpty ? SHORT_POLL_MS : POLL_MS;
     const query = [
       `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start}${newestOnly ? "&conflation=true" : ""}`,
       `leaseSeconds=${leaseSeconds}&details=true&fallbackMaxDeliveries=${maxDeliveries}`,
       `wait=true&timeout=${this.#waitMs}`,
     ];
-    this.#path = `/api/v1/pop/queue/${encodeURIComponent(queue)}?${query.join("&")}`;
+    const name = encodeURIComponent(source.name);
+    this.#path = `/api/v1/pop${source.kind === "queue" ? `/queue/${name}?` : `?namespace=${name}&`}${query.join("&")}`;
   }
 
-  async next(batch: number, signal: AbortSignal): Promise<{ lease: Lease; deliveries: Delivery[] } | undefined> {
+  async next(batch: number, signal: AbortSignal): Promise<Pop | undefined> {
     const { http, settings } = this.worker;
     const totalMs = settings.untilEmpty ? http.timeoutMs : Infinity;
     const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: this.#waitMs + RESPONSE_MS, signal } as const;
     const popped = await http.send<Popped | undefined>("GET", `${this.#path}&batch=${batch}&partitions=${batch}`, undefined, options);
     if (popped) this.#checkConflation(popped);
     if (!popped?.messages.length) return undefined;
-    this.#checkVersion(popped);
-    // Jobs of an unknown kind are only handed back. An ack for each of them does that on both kinds of queue.
-    return { lease: new Lease(popped.leaseId, this.#ordered ?? false, settings.leaseSeconds * 1000), deliveries: popped.messages };
+    const isUsable = settings.source.kind === "queue" ? this.#checkVersionForQueue(popped) : this.#checkVersionForNamespace(popped);
+    // An ack for each job hands them back on both kinds of queue.
+    const lease = new Lease(popped.leaseId, isUsable && Boolean(this.#ordered), settings.leaseSeconds * 1000);
+    return { lease, deliveries: popped.messages, isUsable };
   }
 
-  #checkVersion({ ordered }: Popped): void {
-    const problem = "this client needs Regent 0.6.0 or newer, but the broker is older";
+  #checkVersionForQueue({ ordered }: Popped): boolean {
+    const problem = tooOldFor("this client");
     if (ordered !== undefined) this.#ordered = ordered;
     else if (this.#ordered === undefined) this.worker.report(new RegentError(problem));
     else this.worker.http.log.warnOnce(`${problem}; until it is upgraded, only the queue's own retryDelay and maxDeliveries apply`);
+    return this.#ordered !== undefined;
+  }
+
+  /** An older broker says neither from which queue a job comes, nor whether that queue is ordered. */
+  #checkVersionForNamespace({ ordered, messages }: Popped): boolean {
+    const { http, settings } = this.worker;
+    if (ordered !== undefined && messages[0]?.queue !== undefined) {
+      this.#ordered = ordered;
+      return true;
+    }
+    const problem = tooOldFor("a worker for a namespace");
+    if (this.#ordered === undefined || settings.untilEmpty) this.worker.report(new RegentError(problem));
+    else http.log.warnOnce(`${problem}; until it is upgraded, the worker hands its jobs back`);
+    http.moveWorkers();
+    return false;
   }
 
   #checkConflation({ conflation = false, messages }: Popped): void {
     const { http, settings } = this.worker;
-    const { queue, group, newestOnly } = settings;
+    const { source, group, newestOnly } = settings;
+    const where = `${source.kind} ${source.name}`;
     if (conflation !== Boolean(newestOnly)) {
-      const problem = `the first pop of group ${group} on queue ${queue} has fixed newestOnly as ${conflation}; pass that, or use a new group`;
+      const problem = `the first pop of group ${group} on ${where} has fixed newestOnly as ${conflation}; pass that, or use a new group`;
       // A program without the option may rely on a group that was set up by other means.
       if (newestOnly == null) http.log.warnOnce(problem);
       else this.worker.report(new RequestError(problem, 409));
     }
     if (conflation && messages.some(({ partition, skipped }) => skipped && partition === "Default")) {
-      http.log.warnOnce(`newestOnly skipped jobs of queue ${queue} in the partition Default, which all jobs without a partition share`);
+      http.log.warnOnce(`newestOnly skipped jobs of ${where} in the partition Default, which all jobs without a partition share`);
     }
   }
 }

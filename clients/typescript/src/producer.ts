@@ -48,7 +48,7 @@ export class Producer {
       let next = 0;
       for (const call of calls) settle(call, rows.slice(next, (next += call.count)));
     } catch (error) {
-      if (calls.length > 1 && error instanceof RequestError && [400, 413].includes(error.status)) {
+      if (calls.length > 1 && error instanceof RequestError && [400, 409, 413].includes(error.status)) {
         // Nothing was stored. Halving finds the calls that caused the error, so that only those fail.
         await this.#send(calls.slice(0, calls.length >> 1), waiting);
         await this.#send(calls.slice(calls.length >> 1), waiting);

@@ -1,47 +1,17 @@
 import type { Connection } from "./connection.js";
-import { batchHandler, singleHandler } from "./handler.js";
+import { declareQueue, type QueueOptions } from "./declare.js";
 import type { Http } from "./http.js";
-import type { BatchJob, DeliveredJob } from "./job.js";
-import {
-  checkKey,
-  checkPayload,
-  MESSAGE_OPTIONS,
-  withoutBrokerHeaders,
-  type Message,
-  type MessageOptions,
-  type PushResult,
-} from "./message.js";
+import { checkKey, checkPayload, headersToSend, MESSAGE_OPTIONS, type Message, type MessageOptions, type PushResult } from "./message.js";
 import type { Outbox } from "./outbox.js";
-import { hasField } from "./responses.js";
+import { JobSource } from "./source.js";
 import { timerPayload } from "./timers.js";
-import { BATCH_OPTIONS, batchSettings, WORK_OPTIONS, workSettings, type BatchOptions, type WorkOptions } from "./work-options.js";
-import { runWorkers, WorkerDefinition } from "./workers.js";
-
-/** A number in the option's own unit, or a text such as `"30s"`. */
-export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d" | "w"}`;
-
-/** The most common queue options. The broker's other options are accepted too. */
-export interface QueueOptions {
-  ordered?: boolean;
-  retryLimit?: number;
-  retryDelay?: Duration;
-  retryBackoff?: number;
-  retryDelayMax?: Duration;
-  maxDeliveries?: number;
-  maxConcurrency?: number;
-  maxMessagesPerSecond?: number;
-  dedupWindowSeconds?: Duration;
-  retentionEnabled?: boolean;
-  completedRetentionSeconds?: Duration;
-  [option: string]: string | number | boolean | undefined;
-}
 
 export interface PushOptions {
   /** Pushes in this connection's transaction instead of over HTTP. */
   connection?: Connection;
 }
 
-export interface ScheduleOptions extends Pick<MessageOptions, "partition" | "headers"> {
+export interface ScheduleOptions extends Pick<MessageOptions, "partition" | "headers" | "waitForEarlier"> {
   /** An IANA time zone. Default: UTC. */
   timeZone?: string;
 }
@@ -49,20 +19,21 @@ export interface ScheduleOptions extends Pick<MessageOptions, "partition" | "hea
 const PUSH_OPTIONS = [...MESSAGE_OPTIONS, "connection"];
 const ITEM_FIELDS = [...MESSAGE_OPTIONS, "data"];
 
-export class Queue<T = unknown> {
-  constructor(
-    readonly name: string,
-    private readonly http: Http,
-    private readonly outbox: Outbox,
-    private readonly parse?: (data: unknown) => T,
-  ) {}
+export class Queue<T = unknown> extends JobSource<T> {
+  protected readonly kind = "queue";
 
-  /** Creates the queue if necessary, and sets these options. Its other options keep their values. */
+  constructor(
+    name: string,
+    http: Http,
+    private readonly outbox: Outbox,
+    parse?: (data: unknown) => T,
+  ) {
+    super(name, http, parse);
+  }
+
+  /** Sets these options, and keeps the others. If it creates the queue, `mail.urgent` joins the namespace `mail`. */
   async declare(options: QueueOptions = {}): Promise<void> {
-    if (this.outbox.recorder) return;
-    const body = JSON.stringify({ queue: this.name, mode: "merge", options });
-    const response = await this.http.send<{ warnings?: string[] }>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
-    for (const warning of response.warnings ?? []) this.http.log.warn(`queue ${this.name}: ${warning}`);
+    if (!this.outbox.recorder) await declareQueue(this.http, this.name, options);
   }
 
   /** Prepares a message for `job.ackAndPush`. */
@@ -101,40 +72,13 @@ export class Queue<T = unknown> {
   /** Pushes `data` whenever the cron expression matches. It replaces the schedule of the same name, so it is safe at every start. */
   async schedule(name: string, cron: string, data: T, options: ScheduleOptions = {}): Promise<void> {
     checkPayload(data);
-    this.http.log.unknownOptions("schedule", options, ["timeZone", "partition", "headers"]);
-    const { timeZone, partition, headers } = options;
-    const message = { txn: name, payload: timerPayload(data), partition, headers: withoutBrokerHeaders(headers) };
+    this.http.log.unknownOptions("schedule", options, ["timeZone", "partition", "headers", "waitForEarlier"]);
+    const { timeZone, partition } = options;
+    const message = { txn: name, payload: timerPayload(data), partition, headers: headersToSend(options) };
     await this.outbox.changeSchedule({ op: "schedule", queue: this.name, timerKey: name, ...message, repeat: { cron, timeZone } });
   }
 
   async unschedule(name: string): Promise<void> {
     await this.outbox.changeSchedule({ op: "cancel", queue: this.name, timerKey: name });
-  }
-
-  /**
-   * Runs jobs until shutdown. A handler completes its job by returning, and fails it by throwing.
-   * The worker outlasts outages, but rejects with a `RequestError` if the broker refuses it.
-   */
-  async work(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): Promise<void> {
-    await runWorkers([this.worker(handler, options)], options.signal);
-  }
-
-  /** Like `work`, but the handler receives several jobs. Throwing fails all of them, and `job.fail` a single one. */
-  async workBatch(handler: (jobs: BatchJob<T>[]) => unknown, options: BatchOptions<T> = {}): Promise<void> {
-    await runWorkers([this.batchWorker(handler, options)], options.signal);
-  }
-
-  /** Takes the arguments of `work`, and defines a worker for `regent.work` without starting it. */
-  worker(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): WorkerDefinition {
-    const run = singleHandler(handler, this.parse, options.around);
-    this.http.log.unknownOptions("a worker", options, WORK_OPTIONS);
-    return new WorkerDefinition(this.http, workSettings(this.name, options), run);
-  }
-
-  /** Takes the arguments of `workBatch`, and defines a worker for `regent.work` without starting it. */
-  batchWorker(handler: (jobs: BatchJob<T>[]) => unknown, options: BatchOptions<T> = {}): WorkerDefinition {
-    const run = batchHandler(handler, this.parse, options.around);
-    this.http.log.unknownOptions("a batch worker", options, BATCH_OPTIONS);
-    return new WorkerDefinition(this.http, batchSettings(this.name, options), run);
   }
 }

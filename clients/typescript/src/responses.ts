@@ -1,6 +1,7 @@
 // Tells the broker's responses from those of a proxy, and refusals from trouble that passes.
 import { AuthError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
 import { decode } from "./json.js";
+import { explainRefusal } from "./old-brokers.js";
 import type { Reply } from "./transport.js";
 
 export interface Expectation {
@@ -37,7 +38,9 @@ export function readResponse(request: string, reply: Reply, { purpose, accepts }
     const limit = purpose === "work" && !fromBroker ? PROXY_RETRY_AFTER_MAX_MS : Infinity;
     throw new UnavailableError(message, status, Math.min(1000 * (Number(reply.retryAfter) || 0), limit));
   }
-  throw status === 403 ? new AuthError(message, status) : new RequestError(message, status);
+  if (status === 403) throw new AuthError(message, status);
+  const reason = explainRefusal(reply.text);
+  throw new RequestError(reason ? `${reason}: ${message}` : message, status);
 }
 
 function parse({ text, contentType }: Reply, parseJson: (text: string) => unknown): unknown {

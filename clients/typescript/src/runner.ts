@@ -49,12 +49,11 @@ export class Runner {
   }
 
   async runLane(slot: Slot, lane: Lane): Promise<void> {
-    const { lease, deliveries } = lane;
+    const { deliveries } = lane;
     for (const [index, delivery] of deliveries.entries()) {
       for (let pause; (pause = this.#pause(slot, [lane]));) await pause;
       const now = performance.now();
-      // A long lane was taken for quick jobs. If they turn out slow, it must not keep other partitions waiting.
-      const overlong = index > 0 && deliveries.length > this.worker.settings.concurrency && now - lease.receivedAt > WAIT_MAX_MS;
+      const overlong = index > 0 && this.#isOverlong(lane, now);
       if (this.worker.stopping || overlong || isLost(lane, now)) return this.acks.add(lane, delivery, NOT_STARTED);
       const jobs = [this.#job(lane, index)];
       const goesOn = (await this.#call([{ lane, jobs }], jobs)) && (await this.#outcomes.settle(lane, jobs));
@@ -71,7 +70,12 @@ export class Runner {
       else parts.push({ lane, jobs: this.#jobs(lane) });
     }
     const all = parts.flatMap((part) => part.jobs);
-    if (await this.#call(parts, all)) await Promise.all(parts.map(({ lane, jobs }) => this.#outcomes.settle(lane, jobs)));
+    if (await this.#call(parts, all)) await Promise.all(parts.map((part) => this.#settlePart(part)));
+  }
+
+  async #settlePart({ lane, jobs }: Part): Promise<void> {
+    const leftOut = lane.deliveries[jobs.length];
+    if ((await this.#outcomes.settle(lane, jobs)) && leftOut) this.acks.add(lane, leftOut, NOT_STARTED);
   }
 
   interruptLost(now: number): void {
@@ -91,6 +95,12 @@ export class Runner {
       }
     }
     this.#calls.clear();
+  }
+
+  /** Slow jobs must not keep other partitions waiting behind a lane that was taken for quick ones, or urgent jobs behind any lane. */
+  #isOverlong({ lease, deliveries }: Lane, now: number): boolean {
+    const { source, concurrency } = this.worker.settings;
+    return (deliveries.length > concurrency || source.kind === "namespace") && now - lease.receivedAt > WAIT_MAX_MS[source.kind];
   }
 
   /** A batch is interrupted as a whole, because its handler may return at the signal of any job. */
@@ -119,13 +129,16 @@ export class Runner {
     else slot.yieldedAt = now;
   }
 
+  /** A job that waits for earlier ones must not share their batch, so the lane's part ends before it. */
   #jobs(lane: Lane): RunningJob[] {
+    const end = lane.deliveries.findIndex((delivery, index) => index > 0 && delivery.deadLettersBefore !== undefined);
     let previous: RunningJob | undefined;
-    return lane.deliveries.map((_, index) => (previous = this.#job(lane, index, previous)));
+    return lane.deliveries.slice(0, end < 0 ? Infinity : end).map((_, index) => (previous = this.#job(lane, index, previous)));
   }
 
   #job(lane: Lane, index: number, previous?: RunningJob): RunningJob {
-    return new RunningJob(this.worker.http, this.worker.settings.queue, lane, index, previous);
+    const { http, settings } = this.worker;
+    return new RunningJob(http, lane.deliveries[index]?.queue ?? settings.source.name, lane, index, previous);
   }
 
   /** Returns false if the shutdown has already handed the jobs back. */

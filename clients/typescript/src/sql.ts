@@ -1,7 +1,10 @@
 import { selectText, type Execute } from "./connection.js";
+import { errorText } from "./error-text.js";
+import { RegentError } from "./errors.js";
 import { encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
 import type { Message } from "./message.js";
+import { explainRefusal } from "./old-brokers.js";
 
 // The parameters are text, because drivers differ in how they encode JSON, arrays and large integers.
 const PUSH = "SELECT queen.push(m->>0, m->>1, m->>2, m->>3, m->4) FROM jsonb_array_elements($1::text::jsonb) m";
@@ -28,7 +31,12 @@ export async function pushInTransaction(execute: Execute, messages: Message[]): 
     const options = { headers, delayMs: key && !deliverAt ? (delayMs ?? 0) : delayMs, deliverAt, timerKey: key };
     return [queue, partition, encode(payload), transactionId, options];
   });
-  await execute(PUSH, [JSON.stringify(rows)]);
+  try {
+    await execute(PUSH, [JSON.stringify(rows)]);
+  } catch (cause) {
+    const reason = explainRefusal(errorText(cause));
+    throw reason ? new RegentError(reason, { cause }) : cause;
+  }
 }
 
 export async function cancelInTransaction(execute: Execute, queue: string, key: string): Promise<void> {

@@ -3,7 +3,7 @@ import { randomUUID } from "node:crypto";
 import type { Regent } from "./client.js";
 import type { BatchJob, DeliveredJob } from "./job.js";
 import { decode, encode } from "./json.js";
-import type { Message, MessageOptions } from "./message.js";
+import { withoutWait, type Message, type MessageOptions } from "./message.js";
 import { outboxes, recorders } from "./outbox.js";
 
 export interface CapturedPush extends MessageOptions {
@@ -37,6 +37,7 @@ export function makeJob<T>(data: T, fields: Partial<Omit<DeliveredJob, "data" | 
     headers: {},
     attempt: 1,
     failures: 0,
+    deadLettersBefore: 0,
     createdAt: new Date(),
     signal: new AbortController().signal,
     ...fields,
@@ -71,6 +72,8 @@ export function capturePushes(regent: Regent): Capture {
 }
 
 function captured({ queue, transactionId: id, payload, deliverAt, ...others }: Message): CapturedPush {
-  const options = Object.entries({ ...others, runAt: deliverAt && new Date(deliverAt) }).filter(([, value]) => value !== undefined);
-  return { queue, id, data: decode(encode(payload)), ...Object.fromEntries(options) };
+  const headers = withoutWait(others.headers);
+  const wait = headers !== others.headers && { waitForEarlier: true, headers: Object.keys(headers ?? {}).length > 0 ? headers : undefined };
+  const options = Object.entries({ ...others, ...wait, runAt: deliverAt && new Date(deliverAt) });
+  return { queue, id, data: decode(encode(payload)), ...Object.fromEntries(options.filter(([, value]) => value !== undefined)) };
 }

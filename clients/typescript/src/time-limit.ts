@@ -32,10 +32,11 @@ export class TimeLimit {
 
   #count([job]: RunningJob[], ended: Promise<unknown>): void {
     const { http, settings } = this.worker;
-    http.log.warn(`the handler of job ${job?.id} of queue ${settings.queue} ignores job.signal after its time limit, and was abandoned`);
+    http.log.warn(`the handler of job ${job?.id} of queue ${job?.queue} ignores job.signal after its time limit, and was abandoned`);
     void ended.then(() => this.#abandoned--);
     if (++this.#abandoned <= Math.max(ABANDONED_MAX, settings.concurrency)) return;
-    this.worker.report(new RegentError(`${this.#abandoned} abandoned handlers of queue ${settings.queue} still run; restart the process`));
+    const { kind, name } = settings.source;
+    this.worker.report(new RegentError(`${this.#abandoned} abandoned handlers of ${kind} ${name} still run; restart the process`));
   }
 }
 

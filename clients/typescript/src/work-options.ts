@@ -45,11 +45,16 @@ export interface BatchLimits {
   waitMs: number;
 }
 
+export interface SourceName {
+  kind: "queue" | "namespace";
+  name: string;
+}
+
 type WithoutDefault = "timeoutSeconds" | "newestOnly" | "signal";
 
 /** Checked options, with their defaults. */
 export interface Settings extends Required<Omit<CommonOptions, WithoutDefault>>, Pick<CommonOptions, WithoutDefault> {
-  queue: string;
+  source: SourceName;
   batch?: BatchLimits;
 }
 
@@ -78,17 +83,18 @@ const POP_SIZE_MAX = 10_000;
 const RETRY_DELAYS_MS = Array.from({ length: 10 }, (_, failures) => Math.min(2000 * 5 ** failures, DELAY_MAX_MS));
 
 /** An option that is null counts as omitted, because JavaScript programs pass unset variables that way. */
-export function workSettings(queue: string, options: CommonOptions): Settings {
+export function workSettings(source: SourceName, options: CommonOptions): Settings {
   const { timeoutSeconds, newestOnly, signal } = options;
   const group = options.group === "" ? DEFAULT_GROUP : (options.group ?? DEFAULT_GROUP);
   const start = options.start ?? "all";
   const delays = options.retryDelaysMs ?? RETRY_DELAYS_MS;
   if (typeof group !== "string") throw new TypeError(`group must be a string, not a value of the type ${typeof group}`);
   if (!["all", "new"].includes(start)) throw new RangeError(`start must be "all" or "new", not ${start}`);
+  if (newestOnly && source.kind === "namespace") throw new TypeError("newestOnly needs a single queue, not a namespace");
   if (newestOnly && group === DEFAULT_GROUP) throw new TypeError("newestOnly needs a named group");
   if (!Array.isArray(delays)) throw new TypeError("retryDelaysMs must be an array of milliseconds");
   return {
-    queue,
+    source,
     group,
     start,
     concurrency: integer("concurrency", options.concurrency ?? 1, 1),
@@ -103,9 +109,9 @@ export function workSettings(queue: string, options: CommonOptions): Settings {
   };
 }
 
-export function batchSettings(queue: string, options: CommonOptions & Partial<BatchLimits>): Settings {
+export function batchSettings(source: SourceName, options: CommonOptions & Partial<BatchLimits>): Settings {
   const size = integer("size", options.size ?? 100, 1, POP_SIZE_MAX);
-  return { ...workSettings(queue, options), batch: { size, waitMs: within("waitMs", options.waitMs ?? 0, 0, TIMER_MAX_MS) } };
+  return { ...workSettings(source, options), batch: { size, waitMs: within("waitMs", options.waitMs ?? 0, 0, TIMER_MAX_MS) } };
 }
 
 function within(name: string, value: number, min: number, max = Infinity): number {

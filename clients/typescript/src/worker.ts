@@ -1,14 +1,14 @@
 import { setMaxListeners } from "node:events";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { Acks, NOT_STARTED } from "./acks.js";
-import { Backlog } from "./backlog.js";
+import { Backlog, WAIT_MAX_MS } from "./backlog.js";
 import type { WorkerContext } from "./context.js";
 import { UnavailableError } from "./errors.js";
 import type { Handler } from "./handler.js";
 import type { Http } from "./http.js";
-import { hasRepeatedIds, isRetry, type Delivery, type Lane, type Lease } from "./lease.js";
+import { hasRepeatedIds, isRetry, type Lane } from "./lease.js";
 import { BATCH_MAX, Pace } from "./pace.js";
-import { POLL_MS, Pops } from "./pops.js";
+import { POLL_MS, Pops, type Pop } from "./pops.js";
 import { Renewals } from "./renewals.js";
 import { Runner, type Slot } from "./runner.js";
 import type { Settings } from "./work-options.js";
@@ -19,9 +19,10 @@ const TICK_MS = 250;
 /** A pop this young may be about to return jobs, which would stay leased if it were aborted. */
 const POP_GRACE_MS = 1000;
 const LAST_ACKS_MS = 4000;
+const ACKS_BEFORE_POP_MS = 2000;
 const UNCONFIRMED_ACKS_MAX = 3 * BATCH_MAX;
 
-/** Decides when to pop, when to start jobs and when to end, for one queue and group. */
+/** Decides when to pop, when to start jobs and when to end, for one group on a queue or namespace. */
 export class Worker implements WorkerContext {
   readonly #pace: Pace;
   readonly #backlog: Backlog;
@@ -48,7 +49,7 @@ export class Worker implements WorkerContext {
   ) {
     this.#freeSlots = settings.concurrency;
     this.#pace = new Pace(settings.concurrency);
-    this.#backlog = new Backlog(settings.batch);
+    this.#backlog = new Backlog(settings.batch, WAIT_MAX_MS[settings.source.kind]);
     this.#runner = new Runner(this, handler, this.#acks, this.#renewals, this.#pace);
     setMaxListeners(0, this.closed);
   }
@@ -113,6 +114,8 @@ export class Worker implements WorkerContext {
       await this.#until(() => this.stopping || this.#demand() > 0);
       // Jobs that finish in the same turn of the event loop share a pop.
       await nextTurn();
+      // Until their acks arrive, urgent jobs still hold their partitions and slots, and the pop would get jobs of a lower priority.
+      if (this.settings.source.kind === "namespace") await this.#until(this.#acks.barrier(), performance.now() + ACKS_BEFORE_POP_MS);
       if (this.stopping) return;
       const batch = this.#demand();
       if (batch === 0) continue;
@@ -122,9 +125,9 @@ export class Worker implements WorkerContext {
       this.#stallMs = 0;
       const popped = await pops.next(batch, this.#polling.signal);
       if (popped?.deliveries.length !== batch) this.#pace.decay();
-      if (popped) this.#accept(popped.lease, popped.deliveries);
+      if (popped) this.#accept(popped);
       else if (this.settings.untilEmpty && wasIdle) return;
-      else await this.#afterEmptyPop();
+      if (!popped?.isUsable) await this.#afterEmptyPop();
     }
   }
 
@@ -136,7 +139,7 @@ export class Worker implements WorkerContext {
     await this.#until(() => this.stopping || (untilEmpty && this.#idle), performance.now() + POLL_PAUSE_MS);
   }
 
-  #accept(lease: Lease, deliveries: Delivery[]): void {
+  #accept({ lease, deliveries, isUsable }: Pop): void {
     const lanes = lease.split(deliveries);
     const ambiguous = hasRepeatedIds(deliveries);
     this.#measureStall(lease.receivedAt);
@@ -146,7 +149,7 @@ export class Worker implements WorkerContext {
     this.#backlog.flush = lease.ordered && this.#pace.singles > 0;
     this.#pace.ordered = lease.ordered;
     this.#pace.singles = ambiguous ? deliveries.length : Math.max(this.#pace.singles - 1, 0);
-    if (ambiguous || this.stopping) {
+    if (ambiguous || !isUsable || this.stopping) {
       lease.users -= lanes.length;
       return this.#handBack(lanes);
     }
@@ -172,6 +175,8 @@ export class Worker implements WorkerContext {
         this.report(error);
       }
       for (const lane of lanes) this.#backlog.finish(lane);
+      // The next tick would come too late to keep a slow job out of the slot that an urgent one needs.
+      if (this.settings.source.kind === "namespace") this.#handBackOverdue(performance.now());
       if (this.#wake && this.#demand() > 0) this.#wake();
     }
     this.#freeSlots++;
@@ -181,6 +186,14 @@ export class Worker implements WorkerContext {
 
   #handBack(lanes: Lane[]): void {
     for (const lane of lanes) this.#acks.add(lane, lane.deliveries[0], NOT_STARTED);
+  }
+
+  #handBackOverdue(now: number): void {
+    if (!this.#backlog.isOverdue(now)) return;
+    // Taking the jobs in advance again would hold their partitions' slots, and use up their rate.
+    this.#pace.reset();
+    // In a namespace, the jobs that were popped later may have a lower priority, and must not overtake the overdue ones.
+    this.#handBack(this.#backlog.evict(this.settings.source.kind === "namespace" ? Infinity : now));
   }
 
   #measureStall(now: number): void {
@@ -195,7 +208,10 @@ export class Worker implements WorkerContext {
     if (this.#freeSlots < this.settings.concurrency) this.#pace.decay();
     if (this.stopping && now - this.#polledAt > POP_GRACE_MS) this.#polling.abort();
     this.#dispatch();
-    if (!this.stopping) this.#handBack(this.#backlog.evict(now));
+    if (!this.stopping) {
+      this.#handBackOverdue(now);
+      this.#handBack(this.#backlog.evict(now));
+    }
     this.#renewals.renewDue(now);
     this.#runner.interruptLost(now);
     this.wake();

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Backlog } from "../dist/backlog.js";
+import { Backlog, WAIT_MAX_MS } from "../dist/backlog.js";
 import { hasRepeatedIds, isLost, Lease } from "../dist/lease.js";
 
 /** The name "b2" stands for offset 2 of partition b. */
@@ -51,6 +51,14 @@ test("lanes that wait too long are evicted, and no longer keep their lease alive
   assert.deepEqual(namesOf(backlog.evict(1001)), ["a1", "b1"]);
   assert.deepEqual(namesOf(backlog.evict(Infinity)), ["c1", "c1"]);
   assert.deepEqual([backlog.isEmpty, backlog.jobs, lanes.map((lane) => lane.lease.users)], [true, 0, [0, 0, 0, 0]]);
+});
+
+test("the oldest lane decides whether the backlog is overdue", () => {
+  const backlog = new Backlog(undefined, WAIT_MAX_MS.namespace);
+  for (const lane of [...pop("a1"), ...pop("b1", { at: 200 })]) backlog.add(lane);
+  assert.deepEqual([backlog.isOverdue(250), backlog.isOverdue(251)], [false, true]);
+  backlog.take(0);
+  assert.equal(backlog.isOverdue(251), false);
 });
 
 test("a batch starts when its oldest job has waited long enough", () => {

@@ -31,6 +31,12 @@ test("no pop is sent while most of the prefetched jobs still wait", () => {
   assert.deepEqual([pace.batch(0, 21), pace.batch(0, 20)], [0, 20]);
 });
 
+test("after a reset, a pop takes jobs only for free slots", () => {
+  const pace = paceAfter(500, 0, false);
+  pace.reset();
+  assert.deepEqual([pace.batch(0, 0), pace.batch(2, 0)], [0, 2]);
+});
+
 test("repeated ids are popped one at a time", () => {
   assert.equal(Object.assign(paceAfter(500, 0, true), { singles: 2 }).batch(4, 0), 1);
 });

@@ -22,3 +22,18 @@ test("pushes, cancellations and a job's own ack are recorded until the capture e
   restore();
   await assert.rejects(mail.push(1, { connection: {} }), /connection must be/);
 });
+
+test("a follow-up is recorded with its option, and a test chooses its job's queue and dead letters", async () => {
+  const regent = new Regent();
+  const { pushed } = capturePushes(regent);
+  await regent.queue("export").pushMany([
+    { data: 1, id: "a", waitForEarlier: true },
+    { data: 2, id: "b", waitForEarlier: true, headers: { trace: "t" } },
+  ]);
+  assert.deepEqual(pushed, [
+    { queue: "export", id: "a", data: 1, waitForEarlier: true },
+    { queue: "export", id: "b", data: 2, waitForEarlier: true, headers: { trace: "t" } },
+  ]);
+  const job = makeJob(1, { queue: "mail.urgent", deadLettersBefore: 2 });
+  assert.deepEqual([job.queue, job.deadLettersBefore, makeJob(1).deadLettersBefore], ["mail.urgent", 2, 0]);
+});

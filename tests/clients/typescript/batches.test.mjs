@@ -81,6 +81,14 @@ describe("batches", { concurrency: true }, () => {
     assert.equal(idsOf(runs.slice(0, 4)), "a1 a2 a1 a2");
   });
 
+  onBothKinds("a job that waits for earlier ones never shares their batch", async (s) => {
+    const batches = [];
+    await s.queue.pushMany(["a1", "a2", "a-summary"].map((id) => ({ id, data: id, waitForEarlier: id === "a-summary" })));
+    s.workBatch((jobs) => batches.push(jobs.map((job) => `${job.id} ${job.attempt}`)));
+    await s.settle();
+    assert.deepEqual([batches.flat().length, batches.at(-1)], [3, ["a-summary 1"]]);
+  });
+
   scenario("jobs with the same id all run", async (s) => {
     const runs = [];
     await s.queue.declare({ dedupWindowSeconds: 0 });

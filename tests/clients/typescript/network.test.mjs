@@ -107,6 +107,18 @@ describe("the network", { concurrency: true }, () => {
     assert.equal((await s.receive(1))[0].data, "é");
   });
 
+  scenario("a follow-up that is refused during a rolling upgrade fails no other push of its request", async (s) => {
+    await s.proxy(({ body }) => body.items.some((item) => item.headers) && [409, '{"error": "upgrade the broker"}', "application/json"]);
+    const [plain, followUp] = await Promise.allSettled([s.queue.push(1), s.queue.push(2, { waitForEarlier: true })]);
+    assert.deepEqual([plain.value?.status, followUp.reason?.status], ["queued", 409]);
+  });
+
+  scenario("an older database's refusal of a follow-up names the version", async (s) => {
+    const cause = new Error("queen.push: options.headers.queen-wait: names that start with queen- are reserved");
+    const connection = { query: () => Promise.reject(cause) };
+    await assert.rejects(s.queue.push(1, { waitForEarlier: true, connection }), { message: /waitForEarlier needs Regent 0\.6\.0/, cause });
+  });
+
   onBothKinds("a worker refuses a broker that is too old, and hands its jobs back", async (s) => {
     await s.proxy(dropDetails);
     await s.push("a1", "a2", "b");

@@ -67,11 +67,12 @@ class Scenario {
     const server = (tls ? https : http).createServer(tls ?? {}, async (incoming, response) => {
       const { url: path, method, headers } = incoming;
       const body = await text(incoming).catch(() => "");
-      const request = { route: path.split("/")[3], path, headers, body: body && JSON.parse(body), url };
+      const request = { route: path.split(/[/?]/)[3], path, headers, body: body && JSON.parse(body), url };
       this.requests.push(request);
       const [status, page, type = "text/html"] = rule(request) || [];
       if (status) return response.writeHead(status, { "content-type": type }).end(page);
       const upstream = http.request(process.env.REGENT_URL + request.path, { method, headers, agent: false });
+      upstream.on("response", (reply) => (request.status = reply.statusCode));
       upstream.on("response", (reply) => reply.pipe(response.writeHead(reply.statusCode, reply.headers)));
       upstream.on("error", () => response.destroy()).end(body);
       response.on("close", () => upstream.destroy());

@@ -102,8 +102,11 @@ describe("time", { concurrency: true }, () => {
     await s.until(() => s.seen("pop").length > 0);
     child.kill("SIGSTOP");
     await s.push("a1");
-    await s.until(async () => (await s.depth()).processing === 1);
-    await s.receive(1);
+    await s.until(() => s.seen("pop")[0].status === 200);
+    s.connect();
+    s.work(() => {}, { leaseSeconds: 3 });
+    await s.settle();
+    await s.stop();
     child.kill("SIGCONT");
     await s.push("a2");
     await s.until(() => child.lines.includes("a2"));

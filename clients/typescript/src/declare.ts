@@ -1,0 +1,54 @@
+import { RequestError } from "./errors.js";
+import type { Http } from "./http.js";
+import { tooOldFor } from "./old-brokers.js";
+import { hasField } from "./responses.js";
+
+/** A number in the option's own unit, or a text such as `"30s"`. */
+export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d" | "w"}`;
+
+/** The most common queue options. The broker's other options are accepted too. */
+export interface QueueOptions {
+  ordered?: boolean;
+  retryLimit?: number;
+  retryDelay?: Duration;
+  retryBackoff?: number;
+  retryDelayMax?: Duration;
+  maxDeliveries?: number;
+  maxConcurrency?: number;
+  maxMessagesPerSecond?: number;
+  /** On an unordered queue, how many jobs of one partition a group runs at a time, over all workers. Up to 100, or 0 for no limit. */
+  maxConcurrencyPerPartition?: number;
+  /** On an unordered queue, how many jobs of one partition a group receives per second. It may be a fraction, or 0 for no limit. */
+  maxRatePerPartition?: number;
+  /** The workers of a namespace serve the queue with the highest number first. Default: 0. */
+  priority?: number;
+  /** Default for a new queue: its name up to the first dot. */
+  namespace?: string;
+  dedupWindowSeconds?: Duration;
+  retentionEnabled?: boolean;
+  completedRetentionSeconds?: Duration;
+  [option: string]: string | number | boolean | undefined;
+}
+
+interface Configured {
+  ignored?: string[];
+  warnings?: string[];
+}
+
+const PARTITION_LIMITS = ["maxConcurrencyPerPartition", "maxRatePerPartition"] as const;
+
+export async function declareQueue(http: Http, queue: string, options: QueueOptions): Promise<void> {
+  for (const name of [...PARTITION_LIMITS, "priority"]) {
+    // JSON would turn NaN into null, which resets the option.
+    if (Number.isNaN(options[name])) throw new RangeError(`${name} must be a number, not NaN`);
+  }
+  const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, options });
+  const { ignored = [], warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
+  const unenforced = PARTITION_LIMITS.find((name) => options[name] && ignored.includes(name));
+  if (unenforced) throw new RequestError(`queue ${queue}: ${tooOldFor(unenforced)}`, 409);
+
+  const warn = (warning: string) => http.log.warn(`queue ${queue}: ${warning}`);
+  // A broker before 0.6.0 warns about this field, which the application did not send.
+  for (const warning of warnings) if (!warning.startsWith("labelsFromName")) warn(warning);
+  if (options.priority && ignored.includes("priority")) warn(tooOldFor("priority"));
+}

@@ -1,0 +1,56 @@
+import { batchHandler, singleHandler } from "./handler.js";
+import type { Http } from "./http.js";
+import type { BatchJob, DeliveredJob } from "./job.js";
+import {
+  BATCH_OPTIONS,
+  batchSettings,
+  WORK_OPTIONS,
+  workSettings,
+  type BatchOptions,
+  type SourceName,
+  type WorkOptions,
+} from "./work-options.js";
+import { runWorkers, WorkerDefinition } from "./workers.js";
+
+/** Where workers get their jobs: a queue, or all queues of a namespace. */
+export abstract class JobSource<T> {
+  protected abstract readonly kind: SourceName["kind"];
+
+  constructor(
+    readonly name: string,
+    protected readonly http: Http,
+    private readonly parse?: (data: unknown) => T,
+  ) {}
+
+  /**
+   * Runs jobs until shutdown. A handler completes its job by returning, and fails it by throwing.
+   * The worker outlasts outages, but rejects with a `RequestError` if the broker refuses it.
+   */
+  async work(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): Promise<void> {
+    await runWorkers([this.worker(handler, options)], options.signal);
+  }
+
+  /** Like `work`, but the handler receives several jobs. Throwing fails all of them, and `job.fail` a single one. */
+  async workBatch(handler: (jobs: BatchJob<T>[]) => unknown, options: BatchOptions<T> = {}): Promise<void> {
+    await runWorkers([this.batchWorker(handler, options)], options.signal);
+  }
+
+  /** Takes the arguments of `work`, and defines a worker for `regent.work` without starting it. */
+  worker(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): WorkerDefinition {
+    const run = singleHandler(handler, this.parse, options.around);
+    this.http.log.unknownOptions("a worker", options, WORK_OPTIONS);
+    return new WorkerDefinition(this.http, workSettings({ kind: this.kind, name: this.name }, options), run);
+  }
+
+  /** Takes the arguments of `workBatch`, and defines a worker for `regent.work` without starting it. */
+  batchWorker(handler: (jobs: BatchJob<T>[]) => unknown, options: BatchOptions<T> = {}): WorkerDefinition {
+    const run = batchHandler(handler, this.parse, options.around);
+    this.http.log.unknownOptions("a batch worker", options, BATCH_OPTIONS);
+    return new WorkerDefinition(this.http, batchSettings({ kind: this.kind, name: this.name }, options), run);
+  }
+}
+
+/** The queues with one namespace. Its workers serve the queue with the highest `priority` first. */
+export class Namespace<T = unknown> extends JobSource<T> {
+  protected readonly kind = "namespace";
+}

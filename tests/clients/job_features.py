@@ -1,0 +1,159 @@
+"""What every client must do with priorities, limits per partition and jobs that wait for earlier ones."""
+
+import json
+import time
+import urllib.parse
+
+from case import expect, wait_until
+from gateway import Gateway, respond
+from scenarios import quick
+
+WAIT = {"queen-wait": "earlier"}
+
+
+def declare(case, queues):
+    case.exits(case.drive("configure", queues=queues))
+
+
+def push_to(case, queue, jobs):
+    items = [{"queue": queue, "partition": name[0], "transactionId": name, "payload": data} for name, data in jobs.items()]
+    case.request("POST", "/push", {"items": items})
+
+
+def resource(case, queue, suffix=""):
+    return case.request("GET", f"/resources/queues/{urllib.parse.quote(queue, safe='')}{suffix}")
+
+
+def starts(case, field):
+    return dict(zip(case.events("start"), case.events("start", field), strict=False))
+
+
+def priorities(case):
+    """A namespace's worker runs urgent jobs first, from both kinds of queue, and `declare` puts only new queues into the namespace"""
+    urgent, bulk, foreign = (f"{case.queue}.{name}" for name in ("urgent", "bulk", "foreign"))
+    case.request("POST", "/configure", {"queue": foreign, "namespace": "elsewhere"})
+    declare(case, {bulk: {"ordered": not case.ordered}, urgent: {"ordered": case.ordered, "priority": 10}, foreign: {"priority": 20}})
+    expect("namespaces", [resource(case, queue)["namespace"] for queue in (urgent, foreign)], [case.queue, "elsewhere"])
+    jobs = {foreign: {"f": {}}, bulk: quick("bc", 6), urgent: quick("u", 6)}
+    for queue, payloads in jobs.items():
+        push_to(case, queue, payloads)
+    case.exits(case.worker(concurrency=1, namespace=case.queue, untilEmpty=True))
+    order = case.events("start")
+    expect("queues", starts(case, "queue"), {name: queue for queue in (bulk, urgent) for name in jobs[queue]})
+    expect("runs", len(order), 18)
+    # A pop waits only so long for the previous job's ack, so a busy machine can let one bulk job in.
+    expect(f"urgent jobs came first in {order}", order[0][0] == "u" and set(jobs[urgent]) <= set(order[:7]), True)
+    expect("pending jobs", [resource(case, queue, "/depth?group=g")["pending"] for queue in (bulk, urgent)], [0, 0])
+
+
+def namespace_leases(case):
+    """A namespace's worker renews a lease that covers several queues, and hands its jobs back at shutdown"""
+    gateway = Gateway(case.site.first.port)
+    queues = [f"{case.queue}.{name}" for name in "ab"]
+    declare(case, {queue: {"ordered": case.ordered, "retryLimit": 0} for queue in queues})
+    for queue in queues:
+        push_to(case, queue, {queue[-1]: {"gate": case.gate}})
+    worker = case.worker(namespace=case.queue, lease=12, shutdown=0, urls=[gateway.url])
+    case.wait_for("start", "ab")
+    wait_until("more renewals than a lease lasts", lambda: len(gateway.seen("lease")) >= 4)
+    case.stop(worker)
+    expect("runs before the shutdown", sorted(case.events("start")), ["a", "b"])
+    case.open_gate()
+    case.worker(namespace=case.queue)
+    wait_until("empty queues", lambda: not any(resource(case, queue, "/depth?group=g")["pending"] for queue in queues))
+    expect("runs", sorted(case.events("start")), ["a", "a", "b", "b"])
+
+
+def partition_concurrency(case):
+    """Workers on two brokers run only two jobs of a partition at a time, and meanwhile those of other partitions"""
+    declare(case, {case.queue: {"maxConcurrencyPerPartition": 2}})
+    case.push({name: {"gate": case.gate} for name in quick("a", 10)})
+    case.worker()
+    case.worker(urls=[case.site.second.url])
+    wait_until("two running jobs", lambda: len(case.events("start")) >= 2)
+    case.push(quick("bc", 10))
+    case.wait_for("end", quick("bc", 10))
+    expect("started jobs of the full partition", case.events("start", "partition").count("a"), 2)
+    case.open_gate()
+    case.settle()
+    running = dict.fromkeys("abc", 0)
+    for event in case.log():
+        running[event["id"][0]] += 1 if event["event"] == "start" else -1
+        expect(f"the limit holds at {event['id']}", max(running.values()) <= 2, True)
+
+
+def partition_rate(case):
+    """A partition keeps to a fractional rate, and an ordered queue refuses the limit"""
+    case.exits(case.drive("configure", queues={f"{case.queue}.ordered": {"maxRatePerPartition": 0.5}}), 1)
+    expect("the error names the option", "maxRatePerPartition" in case.events("error", "message")[0], True)
+    declare(case, {case.queue: {"maxRatePerPartition": 0.5}})
+    case.worker()
+    case.push({"b": {}})
+    case.wait_for("end", "b")
+    began = time.monotonic()
+    case.push(quick("a", 3))
+    case.settle()
+    expect("the rate was kept", time.monotonic() - began >= 4, True)
+
+
+def follow_up(case):
+    """A follow-up waits for retries and running jobs, counts dead letters, and does not pass its wait on"""
+    case.declare(retryLimit=1)
+    case.push({"a-retried": {"fail": "once"}, "a-dead": {"act": "dead"}, "a-slow": {"gate": case.gate}})
+    case.produce([{"data": {"act": "relay"}, "id": "a-summary", "partition": "a", "headers": {"trace": "t"}, "wait": True}])
+    case.pushed.append("a-summary")
+    case.push({"a-later": {}})
+    case.worker()
+    case.wait_for("start", ["a-slow"])
+    case.wait_for("end", ["a-retried"] if case.ordered else ["a-retried", "a-later"])
+    expect("the follow-up has started", "a-summary" in case.events("start"), False)
+    case.open_gate()
+    case.settle({"a-retried": 2}, dead=["a-dead"])
+    expect("dead letters", {name: count for name, count in starts(case, "deadLettersBefore").items() if count != 0}, {"a-summary": 1})
+    relayed = {one["transactionId"]: one["headers"] for one in case.forwarded(2)}
+    expect("relayed headers", relayed, {"plain": {"trace": "t"}, "waits": {"trace": "t", **WAIT}})
+
+
+def ways_to_wait(case):
+    """Every way to push can make a job wait"""
+    case.exits(case.drive("follow_ups", sql=case.client.sql_drivers[0]))
+    messages, path = [], f"/pop/queue/{case.path}?autoAck=true"
+    wait_until("five messages", lambda: messages.extend(case.request("GET", path).get("messages", [])) or len(messages) >= 5)
+    stored = {one["transactionId"]: one.get("headers") for one in messages}
+    expect("headers", stored, dict.fromkeys(("push", "many", "delayed", "keyed", "sql"), WAIT))
+    expect("the schedule's headers", case.request("GET", f"/timers/{case.path}/yearly").get("headers"), WAIT)
+
+
+def old_broker(case):
+    """With the responses of Regent 0.5.0, each of these features fails with an error that names the version, and loses no job"""
+
+    def without_new_fields(forward):
+        status, retry_after, content = forward()
+        popped = json.loads(content)
+        del popped["ordered"]
+        popped["messages"] = [{name: value for name, value in one.items() if name != "queue"} for one in popped["messages"]]
+        return status, retry_after, json.dumps(popped).encode()
+
+    gateway = Gateway(case.site.first.port)
+    gateway.faults["configure"].append(respond(200, {"options": {}, "ignored": ["labelsFromName", "maxConcurrencyPerPartition"]}))
+    refusal = "items[0].headers.queen-wait cannot be set: names that start with queen- are reserved for the broker"
+    gateway.faults["push"].append(respond(400, {"error": refusal}))
+    gateway.faults["pop"].append(without_new_fields)
+    push_to(case, f"{case.queue}.jobs", {"a": {}})
+    case.exits(case.drive("configure", queues={case.queue: {"maxConcurrencyPerPartition": 1}}, urls=[gateway.url]), 1)
+    case.exits(case.drive("follow_ups", urls=[gateway.url]), 1)
+    case.exits(case.worker(namespace=case.queue, urls=[gateway.url]), 1)
+    expect("errors that name the version", ["0.6.0" in text for text in case.events("error", "message")], [True] * 3)
+    expect("started jobs", case.events("start"), [])
+    case.worker(namespace=case.queue)
+    case.wait_for("end", "a")
+
+
+# Pairs of a scenario and whether its queue is ordered.
+SCENARIOS = [
+    *((scenario, ordered) for scenario in (namespace_leases, priorities, follow_up) for ordered in (True, False)),
+    (partition_concurrency, False),
+    (partition_rate, False),
+    (ways_to_wait, True),
+    (old_broker, True),
+]
