@@ -1,0 +1,28 @@
+// A local server that stands in for the customers' endpoints, and prints what they receive.
+import { once } from "node:events";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { json } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const openRequests = new Map<string, number>();
+
+function count(customer: string, change: number): number {
+  const open = (openRequests.get(customer) ?? 0) + change;
+  openRequests.set(customer, open);
+  return open;
+}
+
+const server = createServer(async (request, response) => {
+  const customer = request.url?.slice(1) ?? "";
+  const { event, text } = (await json(request)) as { event: string; text: string };
+  console.log(`${customer} received ${event}: ${text} (open requests: ${count(customer, 1)})`);
+  await sleep(100);
+  count(customer, -1);
+  response.writeHead(customer === "bob" && text === "invoice 3" ? 422 : 204, { connection: "close" }).end();
+});
+await once(server.listen(0, "127.0.0.1").unref(), "listening");
+
+export function endpointOf(customer: string): string {
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}/${customer}`;
+}
