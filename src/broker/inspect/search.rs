@@ -14,6 +14,7 @@ use super::log::{LocatedRecords, Record, Unread, WrittenFilter};
 use super::messages::{ListedMessage, ListedPartition, MessageStatus, RESPONSE_COPIES, row_bytes};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::headers;
 use crate::ids::{Offset, TransactionHash};
 use crate::store::database::row_meter;
 use crate::store::inspect::spellings;
@@ -85,8 +86,10 @@ impl Pattern<'_> {
         // Payloads are matched after JSON unescaping. If the search text contains a backslash, it may be an escape
         // sequence, so the raw payload is tried too.
         let is_raw = self.search.text.as_ref().is_some_and(|text| text.contains('\\'));
+        let original_id = frame.headers.as_deref().and_then(headers::original_transaction_id);
         let holds = |text: &Regex| {
             text.is_match(frame.transaction_id.as_bytes())
+                || original_id.as_ref().is_some_and(|id| text.is_match(id.as_bytes()))
                 || text.is_match(&spellings::unescaped(payload))
                 || is_raw && text.is_match(payload)
         };

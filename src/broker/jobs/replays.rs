@@ -43,6 +43,25 @@ pub struct MessageFate {
 }
 
 impl Jobs {
+    /// Returns the offset of the job that a group's workers know by this id, which after a replay is that of the copy.
+    pub async fn job_offset(
+        &self,
+        queue: QueueName<&str>,
+        partition: &str,
+        id: &str,
+        group: &str,
+    ) -> BrokerResult<Option<Offset>> {
+        if let Some(MessageDetail { message, .. }) = self.find(queue, partition, id).await?
+            && message.cursors.iter().any(|cursor| cursor.group == group && !cursor.has_finished(message.offset))
+        {
+            return Ok(Some(message.offset));
+        }
+        Ok(self.fate(queue, partition, id).await?.map(|fate| match fate.groups.get(group) {
+            Some((GroupState::Unfinished(job), _)) => job.row.offset,
+            _ => fate.offset,
+        }))
+    }
+
     pub async fn fate(&self, queue: QueueName<&str>, partition: &str, id: &str) -> BrokerResult<Option<MessageFate>> {
         let mut fate = None;
         if let Some(original) = self.find(queue, partition, id).await? {

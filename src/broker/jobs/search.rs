@@ -8,6 +8,7 @@ use super::{Job, JobState, Jobs, LISTED_BYTES};
 use crate::broker::ack::outcome::with_frame;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerResult;
+use crate::broker::messages::headers;
 use crate::broker::staged::letters::StagedLetters;
 use crate::ids::{QueueName, TenantId};
 pub use crate::store::admin::job_scans::{DeadJob, DelayedJob, JobSearch, ScanPosition, Scanned};
@@ -16,6 +17,8 @@ use crate::store::admin::job_scans::{PAYLOAD_BYTES_MAX, QueueJob, StoredCopy};
 /// The rows that one page of a list may read.
 pub const SCANNED_ROWS_MAX: i64 = 10_000;
 const PREVIEW_BYTES: usize = 700;
+/// A search by id reads the messages of this many jobs to find replays.
+const REPLAY_CHECKS_MAX: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum JobKind {
@@ -64,15 +67,30 @@ impl Jobs {
     }
 
     async fn search_unfinished(&self, search: &JobSearch, states: &[JobState]) -> BrokerResult<Scanned<FoundJob>> {
-        let scanned = self.store.scan_unfinished(search, states).await?;
+        let page = self.with_messages(search, self.store.scan_unfinished(search, states).await?).await?;
+        if search.id.is_none() || !page.found.is_empty() {
+            return Ok(page);
+        }
+        // A replay has the id of its original only in a header, which SQL cannot read.
+        let any_id = JobSearch { id: None, limit: REPLAY_CHECKS_MAX, ..search.clone() };
+        let replays = self.with_messages(search, self.store.scan_unfinished(&any_id, states).await?).await?;
+        Ok(Scanned { found: replays.found, next: page.next.or(replays.next) })
+    }
+
+    /// Reads the message of each job, and keeps the jobs that have the id of the search or are replays of it.
+    async fn with_messages(&self, search: &JobSearch, scanned: Scanned<QueueJob>) -> BrokerResult<Scanned<FoundJob>> {
         let (mut found, mut segment) = (Vec::new(), None);
         for QueueJob { queue, row } in scanned.found {
             let Some(source) = self.segment_of(&row, &mut segment).await? else { continue };
             let name = QueueName { tenant: search.tenant, name: queue.as_str() };
-            let (id, preview) = with_frame(source, row.partition, row.offset, |frame| {
-                (frame.transaction_text().into_owned(), self.preview(name, frame.encrypted, frame.payload))
+            let matching = with_frame(source, row.partition, row.offset, |frame| {
+                let id = frame.transaction_text().into_owned();
+                let original = frame.headers.and_then(headers::original_transaction_id);
+                let is_match = |wanted: &str| wanted == id || original.as_deref() == Some(wanted);
+                let is_wanted = search.id.as_deref().is_none_or(is_match);
+                is_wanted.then(|| (id, self.preview(name, frame.encrypted, frame.payload)))
             })?;
-            if search.id.as_ref().is_none_or(|wanted| *wanted == id) {
+            if let Some((id, preview)) = matching {
                 let job = self.job(name, row);
                 let (partition, error) = (job.row.partition_name.clone(), job.last_error.clone());
                 let (created_at, detail) = (source.created_at, JobDetail::Unfinished(job));

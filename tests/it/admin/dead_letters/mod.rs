@@ -5,6 +5,7 @@ mod deleting;
 mod hidden;
 mod listing;
 mod one_group;
+mod original_ids;
 mod replay;
 mod replay_faults;
 mod replay_requests;
