@@ -66,7 +66,7 @@ impl Store {
                registered_at = CASE WHEN g.mode IS NULL THEN excluded.registered_at ELSE g.registered_at END, \
                conflation = CASE WHEN g.mode IS NULL OR g.conflation_open THEN excluded.conflation ELSE g.conflation END, \
                conflation_open = (g.mode IS NULL OR g.conflation_open) AND excluded.conflation_open \
-             RETURNING queue_id, id, true AS registered, conflation, conflation_open, \
+             RETURNING queue_id, id, true AS registered, conflation, conflation_open, seeks IS NULL AS uses_start, \
                (SELECT ARRAY[q.tenant::text, q.name] FROM queen.queues q \
                 WHERE q.id = g.queue_id AND g.registered_at >= statement_timestamp()) AS created_on",
         )
@@ -78,21 +78,26 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("registering groups")
         .await?;
-        let created = rows.iter().filter_map(|row| row.try_get::<Option<[String; 2]>, _>("created_on").ok()?);
-        log_new_groups(created.map(|[tenant, queue]| (tenant, queue, name, wanted.start)));
+        log_new_groups(rows.iter().filter_map(|row| {
+            let [tenant, queue] = row.try_get::<Option<[String; 2]>, _>("created_on").ok()??;
+            let uses_start: bool = row.try_get("uses_start").ok()?;
+            Some((tenant, queue, name, uses_start.then_some(wanted.start)))
+        }));
         rows.iter().map(decode_group).collect::<Result<_, _>>().during("registering groups")
     }
 }
 
-/// Logs the tenant, queue, name and start of new groups, because a mistyped name silently repeats or skips work.
-pub(super) fn log_new_groups<'a>(mut groups: impl Iterator<Item = (String, String, &'a str, StartAt)>) {
+/// Logs the tenant, queue, name and start of new groups, because a mistyped name silently repeats or skips work. The
+/// start is `None` if a seek has come before the group's first pop.
+pub(super) fn log_new_groups<'a>(mut groups: impl Iterator<Item = (String, String, &'a str, Option<StartAt>)>) {
     /// One pop by namespace can create its group on thousands of queues.
     const LINES_MAX: usize = 20;
     for (tenant, queue, group, start) in groups.by_ref().take(LINES_MAX) {
         let start = match start {
-            StartAt::Beginning => "the oldest stored message".to_owned(),
-            StartAt::End => "the next new message".to_owned(),
-            StartAt::Timestamp(at) => format!("the first message since {at:?}"),
+            Some(StartAt::Beginning) => "the oldest stored message".to_owned(),
+            Some(StartAt::End) => "the next new message".to_owned(),
+            Some(StartAt::Timestamp(at)) => format!("the first message since {at:?}"),
+            None => "the position that an earlier seek has set".to_owned(),
         };
         tracing::info!(target: "regent::groups", %tenant, queue, group, "created a consumer group, which starts at {start}");
     }

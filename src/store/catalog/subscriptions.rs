@@ -118,7 +118,7 @@ impl Store {
         let created = written.into_iter().filter(|(.., is_new)| *is_new);
         log_new_groups(created.filter_map(|(tenant, queue, group, _)| {
             let asked = subscriptions.iter().find(|s| s.queue.name == queue && s.group == group)?;
-            Some((tenant, queue, asked.group.as_str(), asked.wanted.start))
+            Some((tenant, queue, asked.group.as_str(), Some(asked.wanted.start)))
         }));
         Ok(true)
     }
