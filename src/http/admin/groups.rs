@@ -188,7 +188,7 @@ pub async fn seek_queue(
     let to = destination(&state, &body).await?.ok_or_else(no_destination)?;
     let fields = object(&body)?;
     let is_given = |name: &str| fields.get(name).is_some_and(|value| !value.is_null() && value.as_str() != Some(""));
-    if ["partition", "partitionName", "partitionId"].into_iter().any(is_given) {
+    if ["partition", "partitions", "partitionName", "partitionId"].into_iter().any(is_given) {
         let why = "to seek in one partition, name it in the path instead of the body; nothing was changed";
         return Err(ApiError::BadRequest(why.to_owned()));
     }

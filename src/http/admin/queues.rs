@@ -36,6 +36,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[Parameter::new("name", Kind::Text, "Name of the queue, which may be empty").required()]])
         .returns(schemas::DELETED),
     route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause)
+        .deletes()
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
@@ -44,6 +45,7 @@ pub const ROUTES: &[Route] = &[
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue to one consumer group" => pause_group)
+        .deletes()
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT, CONFLICT]),

@@ -81,7 +81,7 @@ pub fn check_before(body: &[u8]) -> ApiResult<()> {
 }
 
 fn ignores_body(route: &Route) -> bool {
-    route.method == Method::Delete && route.body.is_none()
+    route.body.is_none() && (route.method == Method::Delete || route.is_marked_deleting)
 }
 
 fn check_query(route: &Route, raw: Option<&str>) -> ApiResult<()> {

@@ -148,7 +148,7 @@ impl Route {
         Route { asks_for_audit: true, ..self }
     }
 
-    /// Marks a route that can delete or skip data although its method is not `DELETE`.
+    /// Marks a route that can delete, skip or hold back data although its method is not `DELETE`.
     pub const fn deletes(self) -> Route {
         Route { is_marked_deleting: true, ..self }
     }

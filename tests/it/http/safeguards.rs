@@ -76,6 +76,8 @@ async fn a_filter_that_would_be_ignored_is_refused() {
         ("POST", "consumer-groups/g/queues/q/jobs/retry", "state", r#"{"all": true}"#),
         ("POST", "consumer-groups/g/queues/q/seek", "partition", r#"{"toEnd": true}"#),
         ("POST", "dlq/delete", "consumerGroup", r#"{"queue": "q"}"#),
+        ("POST", "consumer-groups/g/queues/q/pause", "partition", ""),
+        ("POST", "resources/queues/q/pause", "consumerGroup", ""),
         ("DELETE", "consumer-groups/g", "queue", ""),
         ("DELETE", "resources/queues/q", "partition", ""),
     ] {
@@ -95,6 +97,8 @@ async fn a_time_range_or_a_filter_in_the_body_is_not_ignored() {
         ("DELETE", "dlq?queue=q", r#"{"consumerGroup": "g"}"#, 400, "consumerGroup"),
         ("DELETE", "resources/queues/q/messages", r#"{"partition": "ann"}"#, 400, "partition"),
         ("POST", "consumer-groups/g/queues/q/seek", r#"{"toEnd": true, "partition": "ann"}"#, 400, "partition"),
+        ("POST", "consumer-groups/g/queues/q/seek", r#"{"toEnd": true, "partitions": ["ann"]}"#, 400, "partition"),
+        ("POST", "resources/queues/q/pause", r#"{"partition": "ann"}"#, 400, "partition"),
         // A field that is null, or repeats the query or the path, narrows nothing.
         ("DELETE", "dlq?queue=q", r#"{"queue": "q", "consumerGroup": null}"#, 200, "success"),
         ("DELETE", "consumer-groups/g/queues/q", r#"{"consumerGroup": "g", "queueName": "q"}"#, 200, "success"),
