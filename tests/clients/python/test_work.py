@@ -188,6 +188,28 @@ class Namespaces(ConsumerTest):
         self.assertEqual(self.holding("ab", ordered=False).take(0).jobs[0].queue, "mail.bulk")
         self.assertEqual((self.acks(0.2), self.acks(0.3)), ([], [("b", "retry", False)]))
 
+    def test_overdue_jobs_take_younger_ones_back_and_end_prefetching(self):
+        consumer = self.holding("ef", ordered=False)
+        consumer.take(0)
+        for _ in range(100):
+            consumer._pace.record(0)
+        young = {**deliveries("g")[0], "queue": "mail.bulk"}
+        consumer.exchanges(0)[0].done({"leaseId": "young", "ordered": False, "messages": [young]}, 0.2)
+        self.assertEqual(self.acks(0.3), [("f", "retry", False), ("g", "retry", False)])
+        self.assertEqual(consumer._pace.batch(1, 0), 1)
+
+    def test_a_pop_waits_briefly_for_earlier_acks(self):
+        def methods(now):
+            return [next(exchange.steps).method for exchange in consumer.exchanges(now)]
+
+        for is_confirmed in (True, False):
+            consumer = self.holding("a")
+            consumer.finish(consumer.take(0), None, 0)
+            (ack,) = consumer.exchanges(0)
+            if is_confirmed:
+                ack.done([{"success": True}], 0.1)
+            self.assertEqual([methods(0.1), methods(2.1)], [["GET"], []] if is_confirmed else [[], ["GET"]])
+
     def test_a_partition_keeps_its_slot_only_if_another_is_free(self):
         for names, handed_back in ((["a1", "a2"], []), (["a1", "a2", "b"], [("a2", "retry", False)])):
             consumer = self.holding(names, concurrency=2)

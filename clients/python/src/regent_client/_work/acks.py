@@ -1,3 +1,4 @@
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
@@ -18,7 +19,7 @@ OLD_CODES = {"pool": "retryable", "ack flush failed": "retryable", "the tenant":
 class Ack(NamedTuple):
     json: str
     lane: Lane
-    deadline: float
+    added_at: float
     is_check: bool
 
 
@@ -37,11 +38,16 @@ class Acks:
     def __len__(self) -> int:
         return len(self._waiting) + len(self._sent)
 
+    @property
+    def oldest_at(self) -> float:
+        """When the oldest unconfirmed ack was added."""
+        return (self._sent or self._waiting)[0].added_at if self else math.inf
+
     def add(self, lane: Lane, delivery: Json, nack: Json | None, now: float, is_check: bool = False) -> None:
         id, outcome = encode(delivery["transactionId"]), f',"keepLease":true,{encode(nack)[1:-1]}' if nack else ""
         json = f'{{"transactionId":{id},"partitionId":"{delivery["partitionId"]}","leaseId":"{lane.lease.id}"{outcome}}}'
         lane.lease.users += 1
-        self._waiting.append(Ack(json, lane, now + self._plan.lease_seconds, is_check))
+        self._waiting.append(Ack(json, lane, now, is_check))
 
     def postpone(self, until: float) -> None:
         self._send_at = max(self._send_at, until)
@@ -69,7 +75,7 @@ class Acks:
         if again:
             self._waiting.extendleft(reversed(again))
             self.postpone(now + RETRY_SECONDS)
-            while self._waiting and self._waiting[0].deadline < now:
+            while self._waiting and self._waiting[0].added_at + self._plan.lease_seconds < now:
                 errors.append("the broker could not store them in time")
                 self._close(self._waiting.popleft(), "retryable", now)
         if errors:

@@ -28,6 +28,8 @@ WAIT_MAX_SECONDS = {"queue": 1, "namespace": 0.25}
 # A pop this young may be about to return jobs, which would stay leased if it were cancelled.
 POP_GRACE_SECONDS = 1
 LAST_ACKS_SECONDS = 4
+# A pop by namespace waits at most this long for earlier acks.
+ACKS_FIRST_SECONDS = 2
 # A handler counts as abandoned if it runs this much longer than its time limit.
 ABANDON_SECONDS = 1
 ABANDONED_MAX = 10
@@ -58,7 +60,7 @@ class Consumer:
         # For how long the process has not run this worker since the latest pop began.
         self._stalled = 0.0
         self._holds_jobs = self._is_stopping = False
-        self._jobs_deadline = self._acks_deadline = math.inf
+        self._jobs_deadline = self._acks_deadline = self._pop_wanted_at = math.inf
 
     @property
     def is_busy(self) -> bool:
@@ -70,7 +72,10 @@ class Consumer:
             self._wind_down(now)
         wanted, self._renewals = self._renewals, []
         wanted += filter(None, (self._acks.exchange(now), self._locked_acks.exchange(now)))
-        if not (self._pop or self._is_stopping) and now >= self._pop_after and (batch := self._demand()):
+        batch = 0 if self._pop or self._is_stopping or now < self._pop_after else self._demand()
+        self._pop_wanted_at = min(self._pop_wanted_at, now) if batch else math.inf
+        if batch and not self._awaits_acks(now):
+            self._pop_wanted_at = math.inf
             self._pop, self._popped_at, self._stalled = Exchange(self._pops.send(batch), partial(self._popped, batch)), now, 0
             wanted.append(self._pop)
         return wanted
@@ -144,6 +149,10 @@ class Consumer:
         if self.plan.is_batch:
             return free and max(min(self.plan.size - self._backlog.jobs, 1 if self._pace.singles else self.plan.size), 0)
         return self._pace.batch(max(free - waiting, 0), max(waiting - free, 0))
+
+    def _awaits_acks(self, now: float) -> bool:
+        """Until its ack arrives, an urgent job holds its partition or its customer's slot, and a pop would get a less urgent one."""
+        return self.plan.source.kind == "namespace" and self._acks.oldest_at <= self._pop_wanted_at > now - ACKS_FIRST_SECONDS
 
     def _popped(self, batch: int, popped: Json | Exception, now: float) -> None:
         self._pop = None
@@ -266,11 +275,21 @@ class Consumer:
             if self._runs:
                 self._pace.decay()
         if len(self._backlog.ready) > self._free_slots() * self.plan.size:
-            cutoff = now - self._wait_max - self.plan.wait
-            for lane in self._backlog.remove(lambda lane: lane.lease.received_at < cutoff and not lane.has_begun):
-                self._release(lane, now)
+            self._hand_back_overdue(now)
         self._watch_leases(now)
         self._watch_handlers(now)
+
+    def _hand_back_overdue(self, now: float) -> None:
+        cutoff = now - self._wait_max - self.plan.wait
+        overdue = self._backlog.remove(lambda lane: lane.lease.received_at < cutoff and not lane.has_begun)
+        if overdue:
+            # Each further delivery that is handed back would spend a customer's rate.
+            self._pace.stop_prefetching()
+        if overdue and self.plan.source.kind == "namespace":
+            # The younger jobs would overtake those that are handed back, which may be more urgent.
+            overdue += self._backlog.remove(lambda lane: not lane.has_begun)
+        for lane in overdue:
+            self._release(lane, now)
 
     def _watch_leases(self, now: float) -> None:
         self._leases = {lease for lease in self._leases if lease.users and now < lease.expires_at}

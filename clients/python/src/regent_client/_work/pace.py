@@ -22,6 +22,9 @@ class Pace:
     def decay(self) -> None:
         self._recent //= 2
 
+    def stop_prefetching(self) -> None:
+        self._recent = 0
+
     def batch(self, free_slots: int, waiting: int) -> int:
         """The size of the next pop, or 0 if it should wait."""
         if self.singles:
