@@ -149,6 +149,7 @@ impl Boot {
 async fn register(broker: &Broker) {
     let steps = async {
         broker.peers().heartbeat().await?;
+        broker.admission().find_older_broker().await?;
         broker.maintenance().refresh().await
     };
     match timeout(REGISTRATION_MAX, steps).await {

@@ -57,6 +57,7 @@ use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::partition_lookups::PartitionLookups;
 use crate::broker::pop::skipping::Skipping;
+use crate::broker::pop::waiting::FollowUpChecks;
 use crate::broker::pop::{Deliverer, Leaser, PopPath};
 use crate::broker::problems::Problems;
 use crate::broker::push::PushPath;
@@ -278,6 +279,7 @@ impl Broker {
             memory: memory.clone(),
             grants: grants.clone(),
             setbacks: SetbackReads::over(&store, config.pop.pop_workers, waiting_max),
+            follow_up_checks: FollowUpChecks::over(&store, config.pop.pop_workers, waiting_max),
             lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
             skipping: skipping.clone(),
             lease_returns: lease_returns.clone(),
@@ -352,6 +354,8 @@ impl Broker {
             kv_quotas: kv_quotas.clone(),
             maintenance: maintenance.clone(),
             spool: spool.clone(),
+            store: store.clone(),
+            older_broker: Arc::default(),
         };
         let queue_admin = QueueAdmin {
             store: store.clone(),

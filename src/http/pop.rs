@@ -349,14 +349,19 @@ fn render_run(
     is_first: &mut bool,
 ) {
     let (queue, created_at) = (part.span.queue.qualified_name(), json::timestamp(run.created_at));
-    let mut offsets = run.offsets();
+    let (mut offsets, needs_offsets) = (run.offsets(), wants_details || !part.follow_ups.is_empty());
     for frame in run.messages() {
         if !std::mem::take(is_first) {
             out.push(b',');
         }
         render_message(out, broker, queue, &frame, &created_at);
-        if wants_details && let Some(offset) = offsets.next() {
-            render_details(out, part, offset);
+        if needs_offsets && let Some(offset) = offsets.next() {
+            if let Some(count) = part.dead_letters_before(offset) {
+                json::integer_after(out, b",\"deadLettersBefore\":", i64::from(count));
+            }
+            if wants_details {
+                render_details(out, part, offset);
+            }
         }
         out.extend_from_slice(tail);
     }

@@ -24,6 +24,7 @@ use crate::http::request::caller::{Caller, Credential};
 pub mod decode;
 mod schemas;
 
+use crate::http::routes::message_schemas::WAIT_UNSUPPORTED;
 use crate::http::routes::{Route, route};
 use decode::{Request, Slot};
 use schemas::{REQUEST, RESPONSE, TRANSACTION_ERROR};
@@ -34,6 +35,7 @@ pub const ROUTES: &[Route] = &[
         .timed()
         .body(REQUEST)
         .returns(RESPONSE)
+        .responses(&[WAIT_UNSUPPORTED])
         .errors(TRANSACTION_ERROR),
 ];
 
@@ -134,9 +136,8 @@ fn error_response(error: &BrokerError) -> Response {
         }
         BrokerError::Fenced(fence) => return super::error::fenced(*fence),
         BrokerError::BodyIncomplete => (StatusCode::TOO_MANY_REQUESTS, Some(1)),
-        BrokerError::Invalid(text) | BrokerError::Conflict(text) => {
-            return failure(StatusCode::BAD_REQUEST, "bad_request", text);
-        }
+        BrokerError::Invalid(text) => return failure(StatusCode::BAD_REQUEST, "bad_request", text),
+        BrokerError::Conflict(text) => return failure(StatusCode::CONFLICT, "bad_request", text),
         BrokerError::Failed(_) => (StatusCode::OK, None),
         BrokerError::NoDatabase(_)
         | BrokerError::NotConnectedYet

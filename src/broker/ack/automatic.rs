@@ -71,8 +71,8 @@ impl Inner {
             if *outcome == Flushed::Refused || flushed == Flushed::Committed {
                 *outcome = flushed;
             }
-            if let (Flushed::Committed, Some(release)) = (flushed, hit.release()) {
-                self.listener.released(hit.advance.partition, hit.advance.group, release);
+            if flushed == Flushed::Committed {
+                self.listener.acked(hit.advance.partition, hit.advance.group, hit.release());
             }
         }
     }

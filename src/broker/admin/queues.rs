@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 
-use crate::broker::catalog::options::ConfigureRequest;
+use crate::broker::catalog::options::{ConfigureRequest, partition_limits};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::catalog::removal;
 use crate::broker::concurrency::detached::run_to_completion;
@@ -138,10 +138,14 @@ impl QueueAdmin {
     fn new_options(&self, request: &ConfigureRequest, present: Option<QueueRow>) -> BrokerResult<QueueOptions> {
         let options = request.apply(present.as_ref().map(|queue| queue.options.clone()));
         let options = options.map_err(|error| BrokerError::Invalid(error.to_string()))?;
-        match present.filter(|queue| queue.profile.0.is_some()) {
-            Some(queue) => (self.profile_rule)(request, &queue.options, options),
-            None => Ok(options),
-        }
+        let is_fifo = present.as_ref().and_then(|queue| queue.profile.0.as_ref()).is_some_and(|profile| profile.fifo);
+        let options = match present.filter(|queue| queue.profile.0.is_some()) {
+            Some(queue) => (self.profile_rule)(request, &queue.options, options)?,
+            None => options,
+        };
+        partition_limits::check_queue_kind(&options, is_fifo)
+            .map_err(|error| BrokerError::Invalid(error.to_string()))?;
+        Ok(options)
     }
 
     /// Refuses changes to a queue that the other brokers, or the queue's present use, do not allow.
@@ -156,6 +160,12 @@ impl QueueAdmin {
         // An older broker would ignore the limit, and would not report that a group is in use.
         if asked.max_stored_bytes > 0 || asked.group_expiry_seconds > 0 {
             require_upgraded_brokers(&self.store, "setting maxStoredBytes or groupExpirySeconds").await?;
+        }
+        // An older broker would not announce the acks that free a slot, and its exports would omit the limits.
+        if asked.limits_partitions()
+            && let Some(name) = self.store.broker_without_waiting_jobs().await?
+        {
+            return Err(BrokerError::older_broker(&name, "setting maxConcurrencyPerPartition or maxRatePerPartition"));
         }
         if asked.ordered || !request.names("ordered") {
             return Ok(());
@@ -174,6 +184,6 @@ impl QueueAdmin {
 pub(in crate::broker) async fn require_upgraded_brokers(store: &Store, action: &str) -> BrokerResult<()> {
     match store.broker_without_job_queues().await? {
         None => Ok(()),
-        Some(name) => Err(BrokerError::Conflict(format!("upgrade the broker {name:?} before {action}"))),
+        Some(name) => Err(BrokerError::older_broker(&name, action)),
     }
 }

@@ -1,6 +1,7 @@
 //! Parses and validates the queue options of a configure request, applying defaults, type conversions and limits.
 
 pub mod conflicts;
+pub mod partition_limits;
 pub mod removed;
 
 use serde_json::{Map, Value};
@@ -24,7 +25,7 @@ const IGNORED_BYTES_MAX: usize = 128;
 const LABELS_FROM_NAME: &str = "labelsFromName";
 
 /// The options that have an effect, each with its unit if it is a duration.
-const OPTIONS: [(&str, Option<Unit>); 28] = [
+const OPTIONS: [(&str, Option<Unit>); 30] = [
     ("namespace", None),
     ("task", None),
     ("priority", None),
@@ -37,6 +38,8 @@ const OPTIONS: [(&str, Option<Unit>); 28] = [
     ("ordered", None),
     ("maxConcurrency", None),
     ("maxMessagesPerSecond", None),
+    ("maxConcurrencyPerPartition", None),
+    ("maxRatePerPartition", None),
     ("deadLetterQueue", None),
     ("dlqAfterMaxRetries", None),
     ("delayedProcessing", Some(Unit::Seconds)),
@@ -141,8 +144,9 @@ impl ConfigureRequest {
             _ => None,
         });
         let options = body.get("options").and_then(Value::as_object);
-        let outside =
-body.keys().filter(|key| !["queue", "mode", "options", "namespace", "task", LABELS_FROM_NAME].contains(&key.as_str()));
+        let outside = body
+            .keys()
+            .filter(|key| !["queue", "mode", "options", "namespace", "task", LABELS_FROM_NAME].contains(&key.as_str()));
         let outside = outside.filter_map(|name| Ignored::of(name, options.is_some()));
         let inside = options.into_iter().flat_map(Map::keys).filter_map(|name| Ignored::of(name, false));
         let ignored = outside.chain(inside).take(IGNORED_MAX).collect();
@@ -188,6 +192,7 @@ body.keys().filter(|key| !["queue", "mode", "options", "namespace", "task", LABE
         self.boolean("ordered", defaults.ordered, &mut o.ordered)?;
         self.integer("maxConcurrency", 0, &mut o.max_concurrency)?;
         self.integer("maxMessagesPerSecond", 0, &mut o.max_messages_per_second)?;
+        self.partition_limits(&mut o)?;
         self.boolean("deadLetterQueue", defaults.dead_letter_queue, &mut o.dead_letter_queue)?;
         self.boolean("dlqAfterMaxRetries", defaults.dlq_after_max_retries, &mut o.dlq_after_max_retries)?;
         self.integer("delayedProcessing", defaults.delayed_processing, &mut o.delayed_processing)?;
@@ -357,8 +362,12 @@ pub fn echo(queue: &Queue) -> Map<String, Value> {
     put("maxSize", o.max_size.into());
     put("retryDelay", o.retry_delay.into());
     let Backoff(factor) = o.retry_backoff;
-    if factor > 1.0 {
-        put("retryBackoff", if factor.fract() == 0.0 { (factor as i64).into() } else { factor.into() });
+    for (name, value, unset) in
+        [("retryBackoff", factor, 1.0), ("maxRatePerPartition", o.max_rate_per_partition.0, 0.0)]
+    {
+        if value > unset {
+            put(name, if value.fract() == 0.0 { (value as i64).into() } else { value.into() });
+        }
     }
     if o.retry_delay_max > 0 {
         put("retryDelayMax", o.retry_delay_max.into());
@@ -366,6 +375,7 @@ pub fn echo(queue: &Queue) -> Map<String, Value> {
     for (name, limit) in [
         ("maxDeliveries", o.max_deliveries),
         ("maxConcurrency", o.max_concurrency),
+        ("maxConcurrencyPerPartition", o.max_concurrency_per_partition),
         ("deadLetterRetentionSeconds", o.dead_letter_retention_seconds),
         ("groupExpirySeconds", o.group_expiry_seconds),
         ("maxMessagesPerSecond", o.max_messages_per_second),

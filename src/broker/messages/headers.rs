@@ -16,13 +16,16 @@ const COUNT_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 64;
 /// The maximum total size of the header names and values that a producer can set on one message.
 const BYTES_MAX: usize = 8 << 10;
-/// Only the broker sets headers with this prefix. They do not count against the limits.
+/// Except for [`WAIT`], only the broker sets headers with this prefix. Those do not count against the limits.
 const RESERVED_PREFIX: &str = "queen-";
 /// The header of a replayed dead letter that holds the transaction id of the original push.
 const ORIGINAL_TRANSACTION_ID: &str = "queen-original-transaction-id";
 /// The header that names the only consumer group for which a dead letter was replayed. It is always the first header,
 /// so that a pop can detect it without parsing the others.
 const ONLY_GROUP: &str = "queen-only-group";
+/// The header with which a producer makes a message wait for the earlier ones of its partition, and its only value.
+const WAIT: &str = "queen-wait";
+const EARLIER: &str = "earlier";
 /// The header in which a message that was sent through SQS keeps its attributes. A delayed one always has it.
 pub const SEND: &str = "queen-send";
 /// The headers of a removed message's placeholder. No group has an empty name, so it is hidden from all of them.
@@ -45,6 +48,8 @@ pub enum HeadersError {
     Name(String),
     #[error("headers.{0} cannot be set: names that start with {RESERVED_PREFIX} are reserved for the broker")]
     Reserved(String),
+    #[error("headers.{WAIT} must be \"{EARLIER}\"")]
+    Wait,
     #[error("headers.{0} is given more than once")]
     Repeated(String),
     #[error("headers.{0} must be a string of valid Unicode")]
@@ -73,7 +78,11 @@ impl Headers {
         let mut bytes = 0;
         for (name, value) in members {
             let name = checked_name(name)?;
-            let Some(value) = text_of(value) else { return Err(HeadersError::Value(name)) };
+            let value = text_of(value);
+            if name == WAIT && value.as_deref() != Some(EARLIER) {
+                return Err(HeadersError::Wait);
+            }
+            let Some(value) = value else { return Err(HeadersError::Value(name)) };
             bytes += name.len() + value.len();
             if bytes > BYTES_MAX {
                 return Err(HeadersError::TooLarge);
@@ -127,7 +136,12 @@ pub fn original_transaction_id(stored: &str) -> Option<Cow<'_, str>> {
     if stored.contains(ORIGINAL_TRANSACTION_ID) { value(stored, ORIGINAL_TRANSACTION_ID) } else { None }
 }
 
-/// Whether only the broker may set a header of this name.
+/// Whether a message with these stored headers waits until its group has finished the partition's earlier messages.
+pub fn waits_for_earlier(stored: &str) -> bool {
+    stored.contains(WAIT) && value(stored, WAIT).as_deref() == Some(EARLIER)
+}
+
+/// Whether a header of this name has a meaning for the broker. A copy of a message does not inherit such headers.
 pub fn is_reserved(name: &str) -> bool {
     name.starts_with(RESERVED_PREFIX)
 }
@@ -138,7 +152,7 @@ fn checked_name(raw: &RawValue) -> Result<String, HeadersError> {
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
         return Err(HeadersError::Name(name.chars().take(NAME_BYTES_MAX + 1).collect()));
     }
-    if is_reserved(&name) {
+    if is_reserved(&name) && name != WAIT {
         return Err(HeadersError::Reserved(name.into_owned()));
     }
     Ok(name.into_owned())
@@ -170,4 +184,19 @@ fn members_of(json: &str) -> Option<Vec<(&RawValue, &RawValue)>> {
         }
     }
     serde_json::Deserializer::from_str(json).deserialize_map(Members).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_wait_header_itself_makes_a_message_wait() {
+        let waits = |json| Headers::parse(json).map(|headers| waits_for_earlier(headers.unwrap().as_str()));
+        assert_eq!(waits(r#"{"a": "b", "queen-wait": "earlier"}"#), Ok(true));
+        assert_eq!(waits(r#"{"a": "\"queen-wait\":\"earlier\"", "my-queen-wait": "earlier"}"#), Ok(false));
+        assert_eq!(waits(r#"{"queen-wait": "Earlier"}"#), Err(HeadersError::Wait));
+        assert_eq!(waits(r#"{"queen-wait": true}"#), Err(HeadersError::Wait));
+        assert!(waits_for_earlier(Headers::of_replay(Some(r#"{"queen-wait":"earlier"}"#), "id", Some("g")).as_str()));
+    }
 }

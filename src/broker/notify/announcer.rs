@@ -67,6 +67,10 @@ impl Announcer {
 }
 
 impl ReleaseListener for Announcer {
+    fn has_waiting(&self, partition: PartitionId, group: GroupId) -> bool {
+        self.ready.has_waiting(group, partition)
+    }
+
     fn released(&self, partition: PartitionId, group: GroupId, release: Release) {
         if !self.should_notify_peers() {
             return self.ready.released(group, partition, release);

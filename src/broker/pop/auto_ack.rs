@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::delivery::Delivered;
 use super::response::Served;
+use super::unordered::is_awaited;
 use super::{Deliverer, PopDelivery};
 use crate::broker::ack::coverage::Hit;
 use crate::broker::ack::fusion::Flushed;
@@ -90,7 +91,8 @@ impl Deliverer {
     }
 }
 
-fn ack_of(Delivered { span, end, .. }: &Delivered) -> Hit {
+fn ack_of(part: &Delivered) -> Hit {
+    let Delivered { span, end, .. } = part;
     let (claimed, is_ordered) = (&span.claimed, !span.claimed.lease_id.is_unordered());
     let advance = PositionalAdvance {
         partition: claimed.partition,
@@ -99,10 +101,5 @@ fn ack_of(Delivered { span, end, .. }: &Delivered) -> Hit {
         committed: if is_ordered { claimed.committed } else { Offset(claimed.first.0 - 1) },
         batch_end: end.unwrap_or(claimed.last),
     };
-    Hit {
-        advance,
-        conflated: None,
-        ends_lease: true,
-        is_awaited: is_ordered || claimed.is_suspect && claimed.attempt > 1 || span.queue.options.max_concurrency > 0,
-    }
+    Hit { advance, conflated: None, ends_lease: true, is_awaited: is_ordered || is_awaited(part) }
 }

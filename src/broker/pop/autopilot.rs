@@ -17,7 +17,7 @@ use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::config::{AutopilotConfig, PopAutopilot};
 use crate::metrics as names;
 
-/// The slots of `maxConcurrency` are divided among at least this many pops.
+/// The slots of a limit on concurrency are divided among at least this many pops.
 const SLOT_SHARES: i32 = 100;
 
 /// The limits that the broker chose for a pop with `autopilot=true`. They are reported in the response.
@@ -134,10 +134,9 @@ impl Autopilot {
     }
 }
 
-/// A worker runs its batch in turn, so each further slot of `maxConcurrency` that it holds may keep another worker idle.
+/// A worker runs its batch in turn, so each further slot that it holds may keep another worker idle.
 fn slots_per_pop(queue: &Queue) -> i64 {
-    match queue.options.max_concurrency {
-        ..=0 => i64::MAX,
-        limit => (limit / SLOT_SHARES).max(1).into(),
-    }
+    let limits = [queue.options.max_concurrency, queue.options.max_concurrency_per_partition];
+    let lowest = limits.into_iter().filter(|limit| *limit > 0).min();
+    lowest.map_or(i64::MAX, |limit| (limit / SLOT_SHARES).max(1).into())
 }

@@ -5,6 +5,7 @@ use chrono::{DateTime, Utc};
 use super::span::ClaimedSpan;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::cache::OpenSegment;
+use crate::broker::messages::headers;
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash, escaped_len};
 use crate::store::messages::segments::Span;
@@ -57,6 +58,8 @@ pub struct Delivered {
     pub skipped: Option<Offset>,
     /// Set for a redelivery to a pop with `details=true`.
     pub setbacks: Option<Box<Setbacks>>,
+    /// The ascending offsets of the messages with the header `queen-wait`, each with its `deadLettersBefore` (`waiting.rs`).
+    pub follow_ups: Vec<(Offset, i32)>,
 }
 
 impl Delivered {
@@ -110,6 +113,7 @@ pub fn deliver(
                 bytes: 0,
                 skipped: None,
                 setbacks: None,
+                follow_ups: Vec::new(),
             };
             let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
@@ -166,6 +170,9 @@ fn read_run(
         *first = false;
         *bytes_left = Some(left.saturating_sub(bytes + names));
         delivered.hashes.push(frame.transaction_hash());
+        if frame.headers.is_some_and(headers::waits_for_earlier) {
+            delivered.follow_ups.push((offset, 0));
+        }
         delivered.bytes += bytes;
         (delivered.end, delivered.skipped) = (Some(offset), None);
         take = index + 1 - skip;

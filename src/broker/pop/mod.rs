@@ -39,6 +39,7 @@ pub mod skipping;
 mod source;
 pub mod span;
 mod unordered;
+pub mod waiting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -136,6 +137,7 @@ pub struct Deliverer {
     /// Stores which partitions a multi-partition lease covers.
     pub lease_lists: lease_lists::LeaseLists,
     pub setbacks: details::SetbackReads,
+    pub follow_up_checks: waiting::FollowUpChecks,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
     /// messages.
     pub skipping: Skipping,

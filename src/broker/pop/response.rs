@@ -35,7 +35,7 @@ pub struct PopDelivery {
 pub(super) enum Served {
     Messages(PopDelivery),
     Nothing,
-    /// All the messages were replayed dead letters meant for other consumer groups, or an `autoAck` pop has lost its
-    /// lease. The pop tries again.
+    /// All the messages were replayed dead letters meant for other consumer groups or wait for earlier ones, or an
+    /// `autoAck` pop has lost its lease. The pop tries again.
     Skipped,
 }

@@ -7,6 +7,7 @@ use super::claim::Claims;
 use super::delivery::{self, Delivered};
 use super::response::Served;
 use super::span::ClaimedSpan;
+use super::waiting::{Deliverable, has_follow_ups};
 use super::{Deliverer, PopDelivery, PopRequest};
 use crate::broker::catalog::queues;
 use crate::broker::concurrency::memory::{Held, Purpose};
@@ -54,6 +55,9 @@ impl Deliverer {
             Box::pin(self.shrink_leases(&delivered)).await?;
         }
         delivered.retain(|part| part.end.is_some());
+        if has_follow_ups(&delivered) {
+            Box::pin(self.check_follow_ups(request, &mut delivered, &mut Deliverable::new())).await?;
+        }
         let Some(first) = delivered.first() else {
             return Ok(if has_skipped { Served::Skipped } else { Served::Nothing });
         };

@@ -1,5 +1,6 @@
 //! Connects pops to unordered queues (`broker/unordered`).
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +13,10 @@ use super::delivery::{self, Delivered};
 use super::response::Served;
 use super::source::Source;
 use super::span::ClaimedSpan;
+use super::waiting::{Deliverable, has_follow_ups};
 use super::{Deliverer, Leaser, PopDelivery, PopRequest, ReceiveRules};
+use crate::broker::ack::Release;
+use crate::broker::ack::outcome::Change;
 use crate::broker::ack::registry::unordered::MessagesGrant;
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -97,15 +101,32 @@ impl Deliverer {
     /// Reads the leased messages and builds the delivery.
     pub(super) async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims) -> BrokerResult<Served> {
         let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
+        let mut deliverable = Deliverable::new();
         let (mut delivered, held, bytes) = loop {
             let Segments { by_span, held, bytes } = self.read(&mut spans).await?;
-            let delivered = delivery::deliver(spans, by_span, &request.group, self.reads.bytes_max())?;
-            if delivered.iter().all(is_whole) || !std::mem::take(&mut may_hide) {
+            let mut delivered = delivery::deliver(spans, by_span, &request.group, self.reads.bytes_max())?;
+            if !delivered.iter().all(is_whole) && std::mem::take(&mut may_hide) {
+                drop(held);
+                let leased = delivered.into_iter().map(|part| part.span).collect();
+                spans = Box::pin(self.finish_hidden(leased, &request.group, true)).await?;
+                continue;
+            }
+            if !has_follow_ups(&delivered) {
                 break (delivered, held, bytes);
             }
-            drop(held);
-            let leased = delivered.into_iter().map(|part| part.span).collect();
-            spans = Box::pin(self.finish_hidden(leased, &request.group)).await?;
+            let waiting = Box::pin(self.check_follow_ups(request, &mut delivered, &mut deliverable)).await?;
+            if waiting.is_empty() {
+                break (delivered, held, bytes);
+            }
+            // Further follow-ups may now fit into the response, so the next pass checks again.
+            spans = Vec::new();
+            for Delivered { mut span, .. } in delivered {
+                let (partition, first, last) = (span.claimed.partition, span.claimed.first, span.claimed.last);
+                let own = waiting.range((partition, first)..=(partition, last));
+                spans.extend(own.map(|(_, offset)| cut_out(&mut span, *offset)));
+                spans.push(span);
+            }
+            spans.retain(|span| span.claimed.first <= span.claimed.last);
         };
         if !delivered.iter().all(is_whole) {
             Box::pin(self.release_undelivered(&mut delivered)).await?;
@@ -123,15 +144,19 @@ impl Deliverer {
         Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
     }
 
-    /// Finishes the leased messages that are hidden from the group, and returns the ranges between them.
+    /// Finishes the leased messages that are hidden from the group, and returns the ranges between them. `is_charged`
+    /// says that the lease has counted against the limits per partition.
     pub(in crate::broker) async fn finish_hidden(
         &self,
         leased: Vec<ClaimedSpan>,
         group: &str,
+        is_charged: bool,
     ) -> BrokerResult<Vec<ClaimedSpan>> {
         let read = self.reads.read(&delivery::spans(&leased)).await?;
         let (mut visible, mut hidden) = (Vec::new(), Vec::new());
+        let mut cursors = BTreeMap::new();
         for (mut span, segments) in leased.into_iter().zip(&read.by_span) {
+            let mut offsets = Vec::new();
             for (offset, frame) in
                 segments.iter().flat_map(|segment| (segment.base_offset.0..).zip(segment.frames.iter()))
             {
@@ -143,15 +168,27 @@ impl Deliverer {
                         batch_end: Offset(offset),
                         ..range_of(&span)
                     });
-                    let mut before = span.clone();
-                    (before.claimed.last, span.claimed.first) = (Offset(offset - 1), Offset(offset + 1));
-                    visible.push(before);
+                    offsets.push(offset);
+                    visible.push(cut_out(&mut span, Offset(offset)));
+                }
+            }
+            if !offsets.is_empty() {
+                let ClaimedSpan { queue, claimed, .. } = &span;
+                cursors.insert((claimed.partition, span.group), queue.options.limits_partitions());
+                // A bulk replay for another group must not use up this group's rate.
+                if is_charged && queue.options.max_rate_per_partition.0 > 0.0 {
+                    self.store.refund_rate(claimed.partition, span.group, claimed.lease_id, &offsets).await?;
                 }
             }
             visible.push(span);
         }
         if !hidden.is_empty() {
             self.store.finish_ranges(&hidden, OnLocked::Wait).await?;
+        }
+        // Other messages may wait for these, or for their slots and tokens.
+        for (&(partition, group), &is_limited) in &cursors {
+            let release = is_limited.then_some(Release::Redeliver);
+            self.unordered.ack.settled(partition, Change { group, holder: None, release });
         }
         visible.retain(|span| span.claimed.first <= span.claimed.last);
         Ok(visible)
@@ -198,11 +235,24 @@ impl Deliverer {
                     lease: claimed.lease_id,
                     expires: Instant::now() + Duration::from_secs(seconds.unsigned_abs()),
                     offsets,
-                    is_awaited: queue.options.max_concurrency > 0 || claimed.is_suspect && claimed.attempt > 1,
+                    is_awaited: parts.iter().any(is_awaited),
                 });
             }
         }
     }
+}
+
+/// Whether pops may wait for the ack of these messages: for their slots, for the end of a last delivery, or in a chain
+/// of follow-ups, which another broker may have held back.
+pub(super) fn is_awaited(Delivered { span, follow_ups, .. }: &Delivered) -> bool {
+    span.queue.options.has_slots() || span.claimed.is_suspect && span.claimed.attempt > 1 || !follow_ups.is_empty()
+}
+
+/// Returns the part of `span` before `offset`, and leaves the part after it. Either may be empty.
+fn cut_out(span: &mut ClaimedSpan, offset: Offset) -> ClaimedSpan {
+    let mut before = span.clone();
+    (before.claimed.last, span.claimed.first) = (Offset(offset.0 - 1), offset.next());
+    before
 }
 
 fn is_whole(part: &Delivered) -> bool {

@@ -67,6 +67,7 @@ mod taken;
 #[cfg(test)]
 mod tests;
 pub mod waiter;
+mod waiting;
 pub mod waking;
 pub mod width;
 
@@ -132,6 +133,7 @@ struct Inner {
     new_offer: Notify,
     keyed: WaitLists,
     new_names: Mutex<NewNames>,
+    waiting: Mutex<waiting::WaitingCursors>,
     deadlines: Mutex<BTreeSet<(Instant, StateKey, PartitionId)>>,
     earlier_deadline: Notify,
     table_reads: Semaphore,
@@ -179,6 +181,7 @@ impl ReadyIndex {
                 new_offer: Notify::new(),
                 keyed: WaitLists::default(),
                 new_names: Mutex::default(),
+                waiting: Mutex::default(),
                 deadlines: Mutex::default(),
                 earlier_deadline: Notify::new(),
                 table_reads: Semaphore::new(TABLE_READS_MAX),

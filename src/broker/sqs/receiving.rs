@@ -167,7 +167,7 @@ impl SqsReceiver {
 
     /// Moves leased messages to `target`. If that fails, their short lease ends and a later receive finds them again.
     async fn redrive(&self, spans: Vec<ClaimedSpan>, target: &Queue) -> BrokerResult<()> {
-        let spans = self.deliverer.finish_hidden(spans, QUEUE_MODE_GROUP).await?;
+        let spans = self.deliverer.finish_hidden(spans, QUEUE_MODE_GROUP, false).await?;
         let Some(lease) = spans.first().map(|span| span.claimed.lease_id) else { return Ok(()) };
         if !self.limits.disk().has_space_for_accepted().await {
             return Ok(());

@@ -15,6 +15,10 @@ pub(super) const FIRST_VERSION: u64 = 1;
 /// The value of the `type` field in an export line that holds a message.
 pub const MESSAGE: &str = "message";
 pub(super) const HASHES: &str = "hashes";
+/// The `type` of a line that precedes the first limit per partition or header `queen-wait`. Earlier releases would
+/// ignore those, but they refuse this line. The header's version cannot serve, because it is written before any
+/// message is read, and moves have none.
+pub(super) const REQUIREMENT: &str = "requiresRegent0.6";
 /// The error message for a file that does not begin with a header.
 pub const FOREIGN: &str = "line 1: the input was not written by regent export, or was reformatted. To load plain JSON or CSV into a queue, use regent push";
 

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::format::{Counts, HASHES, MESSAGE, Trailer, extend_checksum};
+use super::format::{Counts, HASHES, MESSAGE, REQUIREMENT, Trailer, extend_checksum};
 use super::payloads::{self, Rekeying};
 use super::validate::{self, TRANSACTION_ID_BYTES_MAX};
 use crate::broker::messages::segment::{self, Frame, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
@@ -38,6 +38,8 @@ pub(super) enum Step {
     },
     /// An instruction to delete data, which only the source of a tenant move sends.
     Deletion(Deletion),
+    /// Later lines have data that brokers of earlier releases would misread.
+    Requirement,
     End(Trailer),
 }
 
@@ -180,6 +182,7 @@ impl<'a> Parser<'a> {
         match name {
             Some("end" | "error") => decode(line).map(Step::End).map(Some),
             Some("prune" | "reset") => decode(line).map(Step::Deletion).map(Some),
+            Some(REQUIREMENT) => Ok(Some(Step::Requirement)),
             Some("header") => Err("another export begins here; import each file by itself".to_owned()),
             Some(name) => Err(format!("the record type {name:?} is unknown")),
             None => decode::<&RawValue>(line)

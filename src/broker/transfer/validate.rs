@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::payloads;
-use crate::broker::catalog::options::ConfigureRequest;
+use crate::broker::catalog::options::{ConfigureRequest, partition_limits};
 use crate::broker::kv;
 use crate::broker::messages::headers::{Headers, HeadersError};
 use crate::broker::streams::cycle::KEY_OVERHEAD_BYTES;
@@ -147,9 +147,11 @@ fn queue_options(line: &str) -> Result<(), String> {
     let mut record: Map<String, Value> = serde_json::from_str(line).map_err(|error| error.to_string())?;
     // With this field, the parser would ignore the fields that are stored.
     record.remove("options");
+    let is_fifo = record.get("profile").is_some_and(|profile| profile["fifo"] == true);
     record.remove("profile").filter(|profile| !profile.is_null()).map_or(Ok(()), queue_profile)?;
     let options = ConfigureRequest::parse(record.clone()).and_then(|request| request.apply(None));
     let options = options.map_err(|error| error.to_string())?;
+    partition_limits::check_queue_kind(&options, is_fifo).map_err(|error| error.to_string())?;
     // The parser corrects these options instead of rejecting them, but the import stores the file's values.
     for (name, corrected) in
         [("minPopWaitTime", options.min_pop_wait_time), ("dedupWindowSeconds", options.dedup_window_seconds)]
@@ -178,7 +180,7 @@ fn queue_profile(json: Value) -> Result<(), String> {
 pub(super) fn headers(json: &str) -> Result<(), String> {
     let parsed = Headers::parse(json).or_else(|_| {
         let mut all: Map<String, Value> = serde_json::from_str(json).map_err(|_| HeadersError::NotAnObject)?;
-        all.retain(|name, value| !(name.starts_with("queen-") && value.is_string()));
+        all.retain(|name, value| !(name.starts_with("queen-") && name != "queen-wait" && value.is_string()));
         Headers::parse(&Value::Object(all).to_string())
     });
     parsed.map_err(|error| error.to_string())?;

@@ -23,7 +23,7 @@ use crate::broker::messages::reads::Reads;
 use crate::broker::messages::reads::prefetch::PrefetchPlan;
 use crate::broker::ready::group::{Readiness, Release};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
-use crate::ids::{GroupId, PartitionId};
+use crate::ids::{GroupId, Offset, PartitionId};
 use crate::store::catalog::groups::SeedWait;
 use crate::store::unordered::takes::{CursorTake, Demand, Range, Receiving, Search, Takings};
 use crate::store::{StoreError, StoreResult};
@@ -258,6 +258,9 @@ impl Taker {
             }
         };
         let backlog: i64 = takings.visits.iter().map(|visit| visit.backlog).sum();
+        for visit in takings.visits.iter().filter(|visit| visit.backlog == 0 && visit.wait.is_none()) {
+            self.ready.end_waiting(group.id, visit.partition, Offset(i64::MAX));
+        }
         report(&mut taken, &takings);
         // The ready index wakes one pop per partition, but one partition can keep many busy.
         let batch = jobs.iter().map(|job| if job.take.is_shared { 1 } else { job.take.demand.messages }).max();
@@ -382,7 +385,9 @@ fn report(taken: &mut Taken<'_>, takings: &Takings) {
         }
         let readiness = match visit.wait {
             _ if visit.backlog > 0 => Readiness::Again,
-            Some(wait) => Readiness::Hold { until: Instant::now() + wait, more: true, eager: true, lease: None },
+            Some(wait) => {
+                Readiness::Hold { until: Instant::now() + wait, more: true, eager: !visit.is_limited, lease: None }
+            }
             None => Readiness::Empty,
         };
         taken.settle(visit.partition, readiness);

@@ -302,6 +302,7 @@ pub fn broker_error_response(error: &BrokerError, bad: &str, prefix: &str) -> Re
     };
     match error {
         BrokerError::Invalid(_) => state_error_response(StatusCode::BAD_REQUEST, bad, bad, &detail),
+        BrokerError::Conflict(_) => state_error_response(StatusCode::CONFLICT, bad, bad, &detail),
         BrokerError::Limited { reason, retry_after_seconds, .. } => rate_limited(reason, *retry_after_seconds),
         BrokerError::Overloaded { retry_after_seconds, .. } => rate_limited("rate_limited", *retry_after_seconds),
         BrokerError::Fenced(fence) => super::error::fenced(*fence),

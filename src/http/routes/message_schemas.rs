@@ -18,7 +18,7 @@ pub const PUSH_ITEM: Schema = component(
         optional(
             "headers",
             HEADERS,
-            "At most 64 headers, and 8 KiB of names and values. A name is 1 to 64 characters from a-z, 0-9, `.`, `_` and `-`. Only the broker sets names that start with `queen-`",
+            "At most 64 headers, and 8 KiB of names and values. A name is 1 to 64 characters from a-z, 0-9, `.`, `_` and `-`. Only the broker sets names that start with `queen-`, except `queen-wait`. With the value `earlier`, that header makes the message wait until its group has finished the earlier messages of its partition",
         ),
         optional("delayMs", NUMBER, "Adds the message to its partition after this many milliseconds, 0 or more"),
         optional("deliverAt", TIME, "Adds the message to its partition at this time. Use instead of `delayMs`"),
@@ -53,12 +53,16 @@ pub const PUSH_RESULT: Schema = component(
     ],
 );
 
+pub const WAIT_UNSUPPORTED: ResponseSpec =
+    ResponseSpec::new("409", "A message has the header `queen-wait`, and a broker of an older version is running");
+
 pub const PUSH_RESPONSES: &[ResponseSpec] = &[
     ResponseSpec::new(
         "201",
         "One result per item, in request order. 201 does not mean stored: check each item's `status`",
     )
     .of(array(&PUSH_RESULT)),
+    WAIT_UNSUPPORTED,
     ResponseSpec::new(
         "500",
         "One result per item if push maintenance is on and writing to the disk spool failed; otherwise an error",
@@ -83,6 +87,11 @@ const MESSAGE: Schema = component(
         required("consumerGroup", TEXT, "The consumer group"),
         optional("queue", TEXT, "In a pop by namespace or task: the queue of the message"),
         required("deliveryAttempt", INTEGER, "Number of this delivery attempt, starting at 1"),
+        optional(
+            "deadLettersBefore",
+            INTEGER,
+            "With the header `queen-wait`: the group's dead letters at lower offsets of the partition, up to 10000",
+        ),
         optional("offset", INTEGER, "With `details`: the position of the message in its partition"),
         optional(
             "attempt",

@@ -28,6 +28,16 @@ const STORED_OPTIONS: Schema = component(
             "Most leased partitions per group, or leased messages if unordered; default 0 (no limit)",
         ),
         optional("maxMessagesPerSecond", INTEGER, "Most deliveries per group and second; default 0 (no limit)"),
+        optional(
+            "maxConcurrencyPerPartition",
+            between(0, 100),
+            "Most leased messages per group and partition of an unordered queue; default 0 (no limit)",
+        ),
+        optional(
+            "maxRatePerPartition",
+            NUMBER,
+            "Most deliveries per group, partition and second on an unordered queue; from 0.000001 to 1000000, default 0 (no limit)",
+        ),
         required(
             "deadLetterQueue",
             BOOLEAN,
@@ -115,7 +125,11 @@ pub const CONFIGURE_REQUEST: Schema = component(
         required("queue", TEXT, "Name of the queue"),
         optional_fields_of(LABELS),
         optional("options", OPTIONS, ""),
-        optional("labelsFromName", BOOLEAN, "Whether a new queue gets `namespace` and `task` from its name, as with a push"),
+        optional(
+            "labelsFromName",
+            BOOLEAN,
+            "Whether a new queue gets `namespace` and `task` from its name, as with a push",
+        ),
         optional(
             "mode",
             words(&["replace", "merge"]),

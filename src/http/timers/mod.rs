@@ -33,6 +33,7 @@ use crate::http::request::body::MessageBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
 use crate::http::request::response_memory::reserved_json;
+use crate::http::routes::message_schemas::WAIT_UNSUPPORTED;
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{Route, route};
 use crate::http::schema::models::{Described, Time, encode, models, reply};
@@ -58,7 +59,7 @@ pub const ROUTES: &[Route] = &[
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESULTS)
-        .responses(LIMITED)
+        .responses(&[LIMITED[0], WAIT_UNSUPPORTED])
         .errors(STATE_ERROR),
     route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "List or count the pending timers of a queue" => list)
         .routine()

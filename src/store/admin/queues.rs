@@ -49,6 +49,12 @@ impl Store {
         sqlx::query_scalar(sql).fetch_one(&self.pool).timed("listing brokers").await
     }
 
+    /// Returns the name of a live broker that knows neither the header `queen-wait` nor the limits per partition.
+    pub async fn broker_without_waiting_jobs(&self) -> StoreResult<Option<String>> {
+        let query = sqlx::query_scalar("SELECT queen.broker_without_waiting_jobs()");
+        query.fetch_one(&self.pool).timed("listing brokers").await
+    }
+
     pub async fn kind_facts(&self, queue: QueueName<&str>) -> StoreResult<KindFacts> {
         let sql = "SELECT min(g.name) FILTER (WHERE g.conflation) AS conflating_group, \
                (SELECT min(name) FROM queen.stream_queries WHERE tenant = $1 AND source_queue = $2) AS stream_query \

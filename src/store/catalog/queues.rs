@@ -23,6 +23,19 @@ impl From<f64> for Backoff {
     }
 }
 
+/// Messages per second, which may be a fraction (queue option `maxRatePerPartition`).
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rate(pub f64);
+
+// `Eq` is sound because `configure` rejects NaN.
+impl Eq for Rate {}
+
+impl From<f64> for Rate {
+    fn from(per_second: f64) -> Rate {
+        Rate(per_second)
+    }
+}
+
 /// The options of a queue, as they are stored in `queen.queues`.
 #[derive(Clone, Debug, PartialEq, Eq, sqlx::FromRow)]
 pub struct QueueOptions {
@@ -49,6 +62,11 @@ pub struct QueueOptions {
     pub max_concurrency: i32,
     /// The most deliveries per group and second, or 0 for no limit.
     pub max_messages_per_second: i32,
+    /// The most leased messages per group and partition of an unordered queue, or 0 for no limit.
+    pub max_concurrency_per_partition: i32,
+    /// The most deliveries per group, partition and second on an unordered queue, or 0 for no limit.
+    #[sqlx(try_from = "f64")]
+    pub max_rate_per_partition: Rate,
     /// Enables dead letters. Setting `dlq_after_max_retries` has the same effect, so either one is enough.
     pub dead_letter_queue: bool,
     pub dlq_after_max_retries: bool,
@@ -89,6 +107,15 @@ impl QueueOptions {
     pub fn limits_groups(&self) -> bool {
         self.max_concurrency > 0 || self.max_messages_per_second > 0
     }
+
+    pub fn limits_partitions(&self) -> bool {
+        self.max_concurrency_per_partition > 0 || self.max_rate_per_partition.0 > 0.0
+    }
+
+    /// Whether a leased message holds a slot for which other messages may wait.
+    pub fn has_slots(&self) -> bool {
+        self.max_concurrency > 0 || self.max_concurrency_per_partition > 0
+    }
 }
 
 impl Default for QueueOptions {
@@ -106,6 +133,8 @@ impl Default for QueueOptions {
             ordered: true,
             max_concurrency: 0,
             max_messages_per_second: 0,
+            max_concurrency_per_partition: 0,
+            max_rate_per_partition: Rate(0.0),
             dead_letter_queue: true,
             dlq_after_max_retries: true,
             delayed_processing: 0,
@@ -187,6 +216,7 @@ macro_rules! select_queues {
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
             "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, profile, ",
             "dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, ",
+            "max_concurrency_per_partition, max_rate_per_partition, ",
             "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
         )
@@ -284,12 +314,13 @@ impl Store {
                    encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
                    priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries, \
                    ordered, was_unordered, max_concurrency, max_messages_per_second, \
-                   dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes) \
+                   dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, \
+                   max_concurrency_per_partition, max_rate_per_partition) \
                  OVERRIDING SYSTEM VALUE \
                  VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
                                   nextval('queen.queues_id_seq')), \
                    $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
-                   $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30, $31, $32, $33) \
+                   $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30, $31, $32, $33, $34, $35) \
                  ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
                    dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                    retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
@@ -304,6 +335,7 @@ impl Store {
                    retry_backoff = excluded.retry_backoff, retry_delay_max = excluded.retry_delay_max, \
                    ordered = $28, was_unordered = queues.was_unordered OR NOT $28, max_concurrency = $29, max_messages_per_second = $30, \
                    dead_letter_retention_seconds = $31, group_expiry_seconds = $32, max_stored_bytes = $33, \
+                   max_concurrency_per_partition = $34, max_rate_per_partition = $35, \
                    max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
                  RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered, profile",
             )
@@ -340,6 +372,8 @@ impl Store {
             .bind(o.dead_letter_retention_seconds)
             .bind(o.group_expiry_seconds)
             .bind(o.max_stored_bytes)
+            .bind(o.max_concurrency_per_partition)
+            .bind(o.max_rate_per_partition.0)
             .fetch_optional(&mut *tx)
             .timed("configure")
             .await?;

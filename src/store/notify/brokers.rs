@@ -61,8 +61,9 @@ impl Store {
     pub async fn heartbeat(&self, id: Uuid, name: &str) -> StoreResult<i64> {
         sqlx::query_scalar(
             "WITH me AS ( \
-               INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, knows_tenant_states, knows_job_queues, present_since) \
-               VALUES ($1, $2, clock_timestamp(), $3, true, true, true, clock_timestamp()) \
+               INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, knows_tenant_states, knows_job_queues, \
+                 knows_waiting_jobs, present_since) \
+               VALUES ($1, $2, clock_timestamp(), $3, true, true, true, true, clock_timestamp()) \
                ON CONFLICT (id) DO UPDATE SET last_seen = excluded.last_seen), \
              gone AS ( \
                DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \

@@ -9,7 +9,7 @@ pub const LOOK_AHEAD: Duration = Duration::from_millis(600);
 pub enum Probed {
     /// The group has finished all messages, or the partition is gone.
     Finished,
-    /// The remaining messages are leased, or wait for a retry.
+    /// The remaining messages are leased, or wait for a retry, a limit or earlier messages.
     Held,
     /// A claim may get messages.
     Due,
@@ -26,19 +26,26 @@ impl From<Option<bool>> for Probed {
 macro_rules! probes {
     () => {
         concat!(
-            "ARRAY (SELECT CASE WHEN p.last_offset IS NULL THEN NULL WHEN c.committed IS NULL THEN true \
-                 WHEN p.last_offset > greatest(c.committed, c.handed_out) THEN c.handed_out IS NOT NULL OR \
-                   (greatest(c.not_before, CASE WHEN c.worker_id IS NOT NULL THEN c.lease_expires_at END) > u.soon) IS NOT TRUE \
-                 WHEN queen.finished_to(u.id, u.group_id, c.committed, c.handed_out) < c.handed_out THEN ( \
-                   SELECT due_at FROM queen.deliveries WHERE group_id = u.group_id AND partition_id = u.id \
-                     AND due_at BETWEEN c.next_due AND u.soon ORDER BY due_at LIMIT 1) IS NOT NULL END \
+            "ARRAY (SELECT CASE WHEN x.is_due AND (c.running IS NOT NULL OR c.rate_at IS NOT NULL) THEN queen.limited_until( \
+                   u.id, u.group_id, c.running, c.rate_at, q.max_concurrency_per_partition, q.max_rate_per_partition, u.soon) IS NULL \
+                 ELSE x.is_due END \
                FROM (SELECT *, statement_timestamp() + make_interval(secs => $7) AS soon \
                  FROM unnest($5::int[], $6::bigint[]) WITH ORDINALITY AS u (group_id, id, nth)) u \
-               LEFT JOIN LATERAL (SELECT last_offset FROM queen.log_partitions WHERE",
+               LEFT JOIN LATERAL (SELECT queue_id, last_offset FROM queen.log_partitions WHERE",
             $crate::store::newest!("id", "u.id"),
             ") p ON true LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = u.id AND",
             $crate::store::newest!("group_id", "u.group_id"),
-            ") c ON true ORDER BY u.nth)"
+            ") c ON true LEFT JOIN LATERAL (SELECT max_concurrency_per_partition, max_rate_per_partition \
+                 FROM queen.queues WHERE id = p.queue_id LIMIT 1) q ON true \
+               CROSS JOIN LATERAL (SELECT CASE WHEN p.last_offset IS NULL THEN NULL WHEN c.committed IS NULL THEN true \
+                 WHEN p.last_offset > greatest(c.committed, c.handed_out) THEN c.handed_out IS NOT NULL OR \
+                   (greatest(c.not_before, CASE WHEN c.worker_id IS NOT NULL THEN c.lease_expires_at END) > u.soon) IS NOT TRUE \
+                 WHEN c.handed_out IS NOT NULL THEN (SELECT is_waiting IS TRUE OR ( \
+                     SELECT due_at FROM queen.deliveries WHERE group_id = u.group_id AND partition_id = u.id \
+                       AND due_at BETWEEN c.next_due AND u.soon ORDER BY due_at LIMIT 1) IS NOT NULL \
+                   FROM queen.deliveries WHERE partition_id = u.id AND group_id = u.group_id AND log_offset > c.committed \
+                   ORDER BY log_offset LIMIT 1) END AS is_due OFFSET 0) x \
+               ORDER BY u.nth)"
         )
     };
 }

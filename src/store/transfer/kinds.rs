@@ -90,6 +90,11 @@ const ENCRYPTED: (&str, &str) = ("is_encrypted", "r.encrypted");
 /// The last error of a cursor or delivery travels as the record's payload, so that it is encrypted and decrypted like one.
 const LAST_ERROR: (&str, &str) = ("queen.error_body(t.last_error)", "coalesce(get_byte(t.last_error, 8) = 1, false)");
 pub(super) const ERROR_OFFSET: Field = ("errorOffset", "queen.error_offset(t.last_error)", "bigint");
+/// These are null without a limit.
+pub(super) const PARTITION_LIMITS: [Field; 2] = [
+    ("maxConcurrencyPerPartition", "nullif(t.max_concurrency_per_partition, 0)", "int"),
+    ("maxRatePerPartition", "nullif(t.max_rate_per_partition, 0)", "float8"),
+];
 const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 
 /// SQL that adds (`"+"`) or subtracts (`"-"`) the last 40 bits of the import's id `$1` in the last 60 bits of a UUID.
@@ -162,8 +167,10 @@ pub static QUEUE: Kind = Kind {
         ("deadLetterRetentionSeconds", "(t.dead_letter_retention_seconds)", "int"),
         ("groupExpirySeconds", "(t.group_expiry_seconds)", "int"),
         ("maxStoredBytes", "(t.max_stored_bytes)", "bigint"),
+        PARTITION_LIMITS[0],
+        PARTITION_LIMITS[1],
     ],
-    // Files from release 0.3 lack these fields.
+    // Files from earlier releases lack these fields.
     columns: &[
         ("ordered", "r.ordered IS NOT FALSE"),
         ("was_unordered", "r.\"wasUnordered\" IS TRUE OR r.ordered IS FALSE"),
@@ -172,6 +179,8 @@ pub static QUEUE: Kind = Kind {
         ("dead_letter_retention_seconds", "coalesce(r.\"deadLetterRetentionSeconds\", 0)"),
         ("group_expiry_seconds", "coalesce(r.\"groupExpirySeconds\", 0)"),
         ("max_stored_bytes", "coalesce(r.\"maxStoredBytes\", 0)"),
+        ("max_concurrency_per_partition", "coalesce(r.\"maxConcurrencyPerPartition\", 0)"),
+        ("max_rate_per_partition", "coalesce(r.\"maxRatePerPartition\", 0)"),
         ("paused_groups", "ARRAY (SELECT name FROM unnest(r.\"pausedGroups\") AS name WHERE name IS NOT NULL)"),
     ],
     keys: 1,

@@ -5,7 +5,9 @@
 //! which are outdated during an import.
 
 use super::digests::{BUCKETS, Filter};
-use super::kinds::{DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, PARTITION, Parent, STREAM_STATE, TIME};
+use super::kinds::{
+    DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, PARTITION, PARTITION_LIMITS, Parent, QUEUE, STREAM_STATE, TIME,
+};
 use crate::store::optional_name;
 
 /// A `FROM` item `q` with the queues of tenant `$1`, or only the queue named `$2`. Its column `group_names` maps group
@@ -124,10 +126,17 @@ impl Kind {
     /// payload's size but not its content. That is enough, because another field changes whenever the payload does.
     pub(super) fn digests(&self, filter: Filter<'_>) -> String {
         let mut rest = self.fields[self.keys..].to_vec();
-        // A record without a last error must keep the checksum that older brokers compute.
-        rest.retain(|field| *field != ERROR_OFFSET);
+        // A record without a last error or limits per partition must keep the checksum that older brokers compute.
+        rest.retain(|field| *field != ERROR_OFFSET && !PARTITION_LIMITS.contains(field));
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
-        let error = if self.has_last_error() { error } else { "" };
+        let optional = match self {
+            _ if self.has_last_error() => error.to_owned(),
+            _ if *self == QUEUE => {
+                let limits = joined(PARTITION_LIMITS.iter().map(|(_, value, _)| (*value).to_owned()));
+                format!(" # CASE WHEN num_nonnulls({limits}) > 0 THEN {} ELSE 0 END", hash(&PARTITION_LIMITS))
+            }
+            _ => String::new(),
+        };
         rest.extend(self.payload.filter(|_| !self.has_last_error()).map(|(payload, _)| {
             ("", if payload == "t.payload" { "octet_length(t.payload)" } else { "octet_length(t.value)" }, "")
         }));
@@ -137,7 +146,7 @@ impl Kind {
             "SELECT coalesce(string_agg(int4send(bucket) || int8send(keys) || int8send(content), ''), '') FROM ( \
                SELECT (spread & {})::int AS bucket, bit_xor(hashint8extended(key, spread)) AS keys, \
                  bit_xor(hashint8extended(rest >> 32, hashint8extended(rest, hashint8extended(key, spread)))) AS content \
-               FROM (SELECT {} AS spread, {} AS key, {}{error} AS rest FROM {} WHERE {} OFFSET 0) hashed GROUP BY 1) buckets",
+               FROM (SELECT {} AS spread, {} AS key, {}{optional} AS rest FROM {} WHERE {} OFFSET 0) hashed GROUP BY 1) buckets",
             BUCKETS - 1,
             hash(&self.fields[..self.spread]),
             hash(&self.fields[self.spread..self.keys]),

@@ -59,6 +59,12 @@ impl Writer {
         Ok(query.execute(&mut *self.tx).timed(WRITING).await?.rows_affected() as usize)
     }
 
+    /// Like [`Store::broker_without_waiting_jobs`], without a second connection.
+    pub async fn broker_without_waiting_jobs(&mut self) -> StoreResult<Option<String>> {
+        let query = sqlx::query_scalar("SELECT queen.broker_without_waiting_jobs()");
+        query.fetch_one(&mut *self.tx).timed(WRITING).await
+    }
+
     /// Deletes the records that match `filter`, except those whose key hash is in `keep`.
     pub async fn prune(&mut self, kind: &Kind, filter: Filter<'_>, keep: &[i64]) -> StoreResult<()> {
         let query = sqlx::query(AssertSqlSafe(kind.prune(filter))).bind(self.tenant.0).bind(None::<&str>);

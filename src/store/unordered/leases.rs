@@ -161,6 +161,18 @@ impl Store {
         Ok(finished)
     }
 
+    /// Returns the `maxRatePerPartition` tokens of leased messages that are about to be finished without a delivery.
+    pub async fn refund_rate(
+        &self,
+        partition: PartitionId,
+        group: GroupId,
+        lease: LeaseId,
+        offsets: &[i64],
+    ) -> StoreResult<()> {
+        let query = sqlx::query("SELECT queen.refund_rate($1, $2, $3, $4)").bind(partition.0).bind(group.0);
+        query.bind(offsets).bind(lease.0).execute(&self.claims).timed(DURING).await.map(drop)
+    }
+
     /// Releases a range of each lease, or the whole lease. Returns the cursors that have messages to deliver again.
     pub async fn release_messages(
         &self,

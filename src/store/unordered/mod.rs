@@ -13,6 +13,7 @@ pub mod leases;
 pub mod receipts;
 pub mod send_keys;
 pub mod takes;
+pub mod waiting;
 
 /// The label of these statements in the metrics.
 const DURING: &str = "unordered deliveries";

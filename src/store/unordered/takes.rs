@@ -97,6 +97,8 @@ pub struct Visit {
     pub backlog: i64,
     /// When a lease or delay may end, or `None` if there is none.
     pub wait: Option<Duration>,
+    /// Whether the partition is at a limit, so that new messages cannot end the wait.
+    pub is_limited: bool,
 }
 
 #[derive(Debug, Default)]
@@ -289,10 +291,16 @@ fn takings_of(
             "redrive" => add_range(&mut takings.redrives, (row, segments), times, partition, reaper),
             "exhausted" => takings.exhausted = Some(reaper),
             "blocked" => takings.blocked.push(partition),
+            "limited" => takings.visits.last_mut().into_iter().for_each(|visit| visit.is_limited = true),
             "no_cursor" => takings.without_cursor.push(partition),
             "visited" => {
                 let wait = row.wait.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
-                takings.visits.push(Visit { partition, backlog: row.last.unwrap_or_default(), wait });
+                takings.visits.push(Visit {
+                    partition,
+                    backlog: row.last.unwrap_or_default(),
+                    wait,
+                    is_limited: false,
+                });
             }
             _ => {
                 let nth = usize::try_from(row.pop.unwrap_or_default() - 1).unwrap_or(usize::MAX);

@@ -294,11 +294,9 @@ async fn flush_batch(shard: Arc<AckShard>, batch: AdvanceBatch<WaitingAdvance>, 
     tools.meter.flushed(advances.len(), took);
     let expected = (advances.len() + shard.outlet.len()).min(tools.caps.rows()).min(shard.rows_max);
     for (Fused { advance, waiter, followers }, flushed) in rows.into_iter().zip(outcomes) {
-        if flushed == Flushed::Committed
-            && let Some(release) = waiter.hit.release()
-        {
+        if flushed == Flushed::Committed {
             // Mark the partition as available before responding, so that the consumer's next pop finds it.
-            tools.listener.released(advance.partition, advance.group, release);
+            tools.listener.acked(advance.partition, advance.group, waiter.hit.release());
         }
         waiter.respond(flushed);
         for follower in followers {

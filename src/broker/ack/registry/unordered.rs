@@ -27,7 +27,7 @@ pub struct MessagesGrant {
     pub lease: LeaseId,
     pub expires: Instant,
     pub offsets: HashMap<TransactionHash, Offset>,
-    /// Whether pops may be waiting for these messages to finish, because of `maxConcurrency` or a last delivery.
+    /// Whether pops may be waiting for these messages to finish, for example for their slots.
     pub is_awaited: bool,
 }
 

@@ -4,10 +4,12 @@
 use super::ConfigureRequest;
 use crate::store::catalog::queues::QueueOptions;
 
-fn own_options(options: &QueueOptions) -> [(&'static str, String); 8] {
+fn own_options(options: &QueueOptions) -> [(&'static str, String); 10] {
     [
         ("maxConcurrency", options.max_concurrency.to_string()),
         ("maxMessagesPerSecond", options.max_messages_per_second.to_string()),
+        ("maxConcurrencyPerPartition", options.max_concurrency_per_partition.to_string()),
+        ("maxRatePerPartition", options.max_rate_per_partition.0.to_string()),
         ("maxDeliveries", options.max_deliveries.to_string()),
         ("maxStoredBytes", options.max_stored_bytes.to_string()),
         ("retryBackoff", options.retry_backoff.0.to_string()),

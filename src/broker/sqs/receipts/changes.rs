@@ -65,7 +65,7 @@ impl Receipts {
         changes: Vec<ReceiptChange>,
     ) -> BrokerResult<Vec<ReceiptOutcome>> {
         let (reply, result) = oneshot::channel();
-        let unblocks = in_order || queue.options.max_concurrency > 0;
+        let unblocks = in_order || queue.options.has_slots();
         let lease_seconds = queue.options.lease_time;
         worker_of(&self.changers, queue.id).submit(ChangeJob {
             group,
@@ -148,8 +148,9 @@ impl Changer {
             {
                 let partition = change.receipt.partition;
                 deleted += u64::from(change.visibility_seconds.is_none());
-                if (job.unblocks || change.visibility_seconds.is_some()) && announced.insert((partition, group)) {
-                    ack.settled(partition, Change { group, holder: None, release: Some(Release::Redeliver) });
+                let release = (job.unblocks || change.visibility_seconds.is_some()).then_some(Release::Redeliver);
+                if release.is_none() || announced.insert((partition, group)) {
+                    ack.settled(partition, Change { group, holder: None, release });
                 }
             }
             for (change, outcome) in job.changes.iter().zip(&own) {

@@ -8,6 +8,7 @@ DECLARE
     value jsonb;
     members text[] := '{}';
     bytes bigint := 0;
+    older_broker text;
 BEGIN
     IF jsonb_typeof(headers) <> 'object' THEN
         PERFORM queen.refuse_value('options.headers must be an object whose values are strings');
@@ -15,7 +16,9 @@ BEGIN
     FOR name, value IN SELECT * FROM jsonb_each(headers) LOOP
         IF name COLLATE "C" !~ '^[a-z0-9._-]{1,64}$' THEN
             PERFORM queen.refuse_value(format('options.headers: the name %s must have 1 to 64 characters from a-z 0-9 . _ -', to_json(left(name, 80))));
-        ELSIF starts_with(name, 'queen-') THEN
+        ELSIF name = 'queen-wait' AND value <> '"earlier"' THEN
+            PERFORM queen.refuse_value('options.headers.queen-wait must be "earlier"');
+        ELSIF starts_with(name, 'queen-') AND name <> 'queen-wait' THEN
             PERFORM queen.refuse_value(format('options.headers.%s: names that start with queen- are reserved', name));
         ELSIF jsonb_typeof(value) <> 'string' THEN
             PERFORM queen.refuse_value(format('options.headers.%s must be a string', name));
@@ -28,9 +31,25 @@ BEGIN
         END IF;
         members := members || format('"%s":%s', name, value);
     END LOOP;
+    IF headers ? 'queen-wait' THEN
+        older_broker := queen.broker_without_waiting_jobs();
+        IF older_broker IS NOT NULL THEN
+            RAISE EXCEPTION 'upgrade the broker "%" before sending the header queen-wait', older_broker USING ERRCODE = 'feature_not_supported';
+        END IF;
+    END IF;
     RETURN '{' || nullif(array_to_string(members, ','), '') || '}';
 END $$;
 REVOKE ALL ON FUNCTION queen.checked_headers FROM PUBLIC;
+
+-- Returns the name of a live broker that knows neither the header queen-wait nor the limits per partition. Such a broker cannot start on
+-- this schema, so it has been running since before the migration.
+CREATE OR REPLACE FUNCTION queen.broker_without_waiting_jobs() RETURNS text
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    -- An application's snapshot can be as old as its transaction.
+    RETURN (SELECT min(name) FROM queen.brokers WHERE NOT knows_waiting_jobs AND last_seen > transaction_timestamp() - interval '10 seconds');
+END $$;
+GRANT EXECUTE ON FUNCTION queen.broker_without_waiting_jobs TO PUBLIC;
 
 -- Reads delayMs or deliverAt as milliseconds after `called_at`. Returns NULL if neither is given, and 0 for a time in the past.
 CREATE OR REPLACE FUNCTION queen.checked_delay(delay jsonb, deliver_at jsonb, called_at timestamptz) RETURNS numeric

@@ -3,7 +3,8 @@
 use super::{KIND, Kind, LAST_ERROR, OF_PARTITION, OF_QUEUE, Parent, TIME};
 
 /// Leases are not exported, so a leased message has no `notBefore`, and is due in the copy. It is stored as due since
-/// the epoch, so that the copy exports the same record.
+/// the epoch, so that the copy exports the same record. The same goes for a message that waits for earlier ones, which the
+/// copy's first pop holds back again.
 pub static DELIVERY: Kind = Kind {
     name: "delivery",
     table: "deliveries",
@@ -17,10 +18,10 @@ pub static DELIVERY: Kind = Kind {
         ("retries", "t.failures", "int"),
         ("expiredLeases", "t.expiries", "smallint"),
         ("firstReceivedAt", "t.first_at", TIME),
-        ("notBefore", "CASE WHEN t.lease_id IS NULL THEN nullif(t.due_at, 'epoch') END", TIME),
+        ("notBefore", "CASE WHEN t.lease_id IS NULL AND t.is_waiting IS NULL THEN nullif(t.due_at, 'epoch') END", TIME),
         (
             "delayedAt",
-            "CASE WHEN t.lease_id IS NULL AND t.due_at <> 'epoch' THEN least(t.started_at, t.due_at) END",
+            "CASE WHEN t.lease_id IS NULL AND t.is_waiting IS NULL AND t.due_at <> 'epoch' THEN least(t.started_at, t.due_at) END",
             TIME,
         ),
     ],

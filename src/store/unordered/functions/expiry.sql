@@ -15,7 +15,7 @@ BEGIN
     WITH gone AS (
         DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
             SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed
-                AND log_offset <= expired AND (retention IS NOT NULL OR coalesce(due_at, visit.at) <= visit.at)
+                AND log_offset <= expired AND (retention IS NOT NULL OR lease_id IS NULL OR coalesce(due_at, visit.at) <= visit.at)
             LIMIT 10000 FOR UPDATE SKIP LOCKED))
         RETURNING log_offset)
     SELECT count(*) + greatest(expired - delivered, 0),

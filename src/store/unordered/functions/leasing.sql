@@ -5,14 +5,16 @@
 -- Returns the options of an unordered queue, or NULLs if the group is not on this queue or the queue is ordered. `retention` is NULL
 -- if messages do not expire. It also limits the transaction's waits for locks, and raises if the tenant is being moved.
 CREATE OR REPLACE FUNCTION queen.begin_leasing(queue int, reader int,
-    OUT tenant uuid, OUT queue_name text, OUT deliveries_max int, OUT delay int, OUT retention int)
+    OUT tenant uuid, OUT queue_name text, OUT deliveries_max int, OUT delay int, OUT retention int, OUT limits_partitions boolean)
 LANGUAGE plpgsql AS $$
 BEGIN
     SELECT q.tenant, q.name, q.max_deliveries, q.delayed_processing,
-           CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END
-    INTO tenant, queue_name, deliveries_max, delay, retention
+           CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END,
+           q.limits_partitions
+    INTO tenant, queue_name, deliveries_max, delay, retention, limits_partitions
     FROM queen.consumer_groups g, LATERAL (
-        SELECT q.tenant, q.name, q.ordered, q.max_deliveries, q.delayed_processing, q.retention_enabled, q.retention_seconds
+        SELECT q.tenant, q.name, q.ordered, q.max_deliveries, q.delayed_processing, q.retention_enabled, q.retention_seconds,
+               q.max_concurrency_per_partition > 0 OR q.max_rate_per_partition > 0 AS limits_partitions
         FROM queen.queues q WHERE q.id = g.queue_id OFFSET 0) q
     WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
         AND set_config('lock_timeout', '500ms', true) <> '';
@@ -92,14 +94,16 @@ END $$;
 GRANT EXECUTE ON FUNCTION queen.insert_deliveries TO PUBLIC;
 
 -- Writes a locked cursor whose messages are finished up to the offset `finished` and delivered up to `delivered`, and clears what
--- remains from ordered delivery. Returns `due`.
-CREATE OR REPLACE FUNCTION queen.save_visit(address tid, finished bigint, delivered bigint, due timestamptz, served_at timestamptz)
+-- remains from ordered delivery. Returns `due`. The last two parameters come from fill_slots.
+CREATE OR REPLACE FUNCTION queen.save_visit(address tid, finished bigint, delivered bigint, due timestamptz, served_at timestamptz,
+    slot_offsets bigint[] DEFAULT NULL, bucket_full_at timestamptz DEFAULT NULL)
 RETURNS timestamptz LANGUAGE plpgsql AS $$
 BEGIN
     UPDATE queen.log_consumers SET committed = finished, total_consumed = total_consumed + (finished - committed), next_due = due,
         handed_out = nullif(delivered, finished), handed_at = served_at, due_marks = CASE WHEN due <= clock_timestamp() THEN due_marks END,
         worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
-        attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, last_error = NULL
+        attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, last_error = NULL,
+        running = slot_offsets, rate_at = bucket_full_at
     WHERE ctid = address;
     RETURN due;
 END $$;

@@ -12,6 +12,7 @@ DECLARE
     due timestamptz;
     deleted int[];
     retention int;
+    has_slots boolean;
     stored timestamptz;
     last_locked int;
     d record;
@@ -28,8 +29,8 @@ BEGIN
         RETURN;
     END IF;
 
-    SELECT retention_seconds INTO retention FROM queen.queues
-    WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader) AND retention_enabled IS TRUE;
+    SELECT CASE WHEN retention_enabled THEN retention_seconds END, max_concurrency_per_partition > 0 INTO retention, has_slots
+    FROM queen.queues WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader);
     FOR entry IN
         SELECT n FROM generate_series(1, cardinality(partitions)) n WHERE n <> ALL (coalesce(deleted, '{}')) ORDER BY partitions[n], offsets[n], n
     LOOP
@@ -60,7 +61,9 @@ BEGIN
             DELETE FROM queen.deliveries WHERE ctid = d.ctid;
             outcome := CASE WHEN due IS NOT NULL THEN 'gone' END;
         ELSIF coalesce(d.first_at, d.started_at) > received[entry]
-            OR in_order AND (d.lease_id IS DISTINCT FROM leases[entry] OR d.due_at <= at) THEN
+            OR in_order AND (d.lease_id IS DISTINCT FROM leases[entry] OR d.due_at <= at)
+            -- A message that has become visible has lost its slot, and needs a receive to get another.
+            OR has_slots AND due > at AND (d.lease_id IS NULL OR d.due_at <= at) THEN
             outcome := 'expired';
         ELSIF due IS NULL THEN
             DELETE FROM queen.deliveries WHERE ctid = d.ctid;

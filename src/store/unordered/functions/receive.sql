@@ -39,6 +39,15 @@ DECLARE
     last_pop int;
     has_yielded boolean;
     has_more_due boolean;
+    is_first_waiting boolean;
+    -- These stay NULL unless the queue limits its partitions.
+    free record;
+    slots bigint;
+    redelivered bigint[];
+    slot_offsets bigint[];
+    bucket_full_at timestamptz;
+    must_save boolean;
+    limited_until timestamptz;
 BEGIN
     options := queen.begin_leasing(queue, reader);
     IF options.tenant IS NULL THEN
@@ -81,7 +90,17 @@ BEGIN
         END IF;
         partition_name := visit.partition_name;
         delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
-        finished := coalesce(queen.finished_to(partition, reader, visit.committed, visit.handed_out), delivered);
+        IF visit.handed_out IS NULL THEN
+            finished := delivered;
+        ELSE
+            SELECT log_offset - 1, is_waiting, visit.next_due INTO finished, is_first_waiting, due FROM queen.deliveries
+            WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed ORDER BY log_offset LIMIT 1;
+            IF NOT FOUND THEN
+                finished := visit.handed_out;
+            ELSIF is_first_waiting THEN
+                due := least(due, queen.wake_waiting(partition, reader, finished + 1, at));
+            END IF;
+        END IF;
         expired := greatest(finished, visit.log_start - 1);
         IF options.retention > 0 THEN
             expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
@@ -91,9 +110,16 @@ BEGIN
             visit.address := queen.skip_expired(partition, reader, visit, expired, coalesce(options.retention, 0));
             finished := queen.finished_to(partition, reader, finished, delivered);
         END IF;
+        IF options.limits_partitions THEN
+            free := queen.free_slots(partition, reader, visit, (SELECT sum(messages) FROM unnest(wanted) messages));
+            slots := free.slots;
+            redelivered := NULL;
+            slot_offsets := NULL;
+            bucket_full_at := NULL;
+        END IF;
 
         -- First the messages whose visibility timeout has ended.
-        due := CASE WHEN finished < delivered THEN visit.next_due END;
+        due := CASE WHEN finished < delivered THEN due END;
         last_pop := CASE WHEN in_order THEN pop ELSE pops END;
         blocked_until := NULL;
         has_yielded := false;
@@ -106,10 +132,10 @@ BEGIN
                 marks := scan.marks;
             END IF;
         END IF;
-        IF due <= at OR in_order AND finished < delivered THEN
+        IF (due <= at OR in_order AND finished < delivered) AND slots IS DISTINCT FROM 0 THEN
             FOR kind, first, attempt, first_received, blocked_until IN
                 SELECT * FROM queen.receive_due(partition, reader, expired, delivered, visit.last_offset, options.delay, marks, at, in_order,
-                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop)
+                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop, slots)
             LOOP
                 has_more_due := kind = 'more_due';
                 EXIT WHEN has_more_due OR kind = 'blocked';
@@ -121,6 +147,10 @@ BEGIN
                     has_yielded := true;
                     wanted[pop] := wanted[pop] - 1;
                     pop := pop + (wanted[pop] = 0)::int;
+                    IF slots IS NOT NULL THEN
+                        redelivered := redelivered || first;
+                        slots := slots - 1;
+                    END IF;
                 END IF;
             END LOOP;
         END IF;
@@ -141,8 +171,8 @@ BEGIN
         first_received := at;
         last := delivered;
         owners := '{}';
-        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
-            amount := least(wanted[pop], visible - last);
+        WHILE pop <= last_pop AND last < least(visible, delivered + slots) AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last, delivered + slots - last);
             first := last + 1;
             last := last + amount;
             RETURN NEXT;
@@ -152,14 +182,19 @@ BEGIN
             wanted[pop] := wanted[pop] - amount;
             pop := pop + (wanted[pop] = 0)::int;
         END LOOP;
+        IF slots IS NOT NULL THEN
+            SELECT * INTO slot_offsets, bucket_full_at, must_save, slots, limited_until
+            FROM queen.fill_slots(free, redelivered, finished, delivered, last, seconds, at);
+        END IF;
         IF last > delivered THEN
             delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, '{}', at, at);
         END IF;
 
         -- Partitions that are served together tie in queen.receive_order.
         served_at := coalesce(served_at, at);
-        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due THEN
-            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END);
+        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due OR must_save THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END,
+                                    slot_offsets, bucket_full_at);
         END IF;
 
         IF in_order AND has_yielded THEN
@@ -170,6 +205,16 @@ BEGIN
         kind := 'visited';
         last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
         wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        IF slots IS NOT NULL THEN
+            IF slots = 0 AND (last > 0 OR wait <= 0) THEN
+                last := 0;
+                wait := date_part('epoch', limited_until - at);
+                RETURN NEXT;
+                RETURN QUERY SELECT 'limited', partition, partition_name, NULL::int, first, last, attempt, wait, first_received, at;
+                CONTINUE;
+            END IF;
+            last := least(last, slots);
+        END IF;
         -- A due row that another transaction has locked must not cause a busy loop.
         IF wait <= 0 AND NOT has_yielded THEN
             wait := 0.05;
@@ -210,11 +255,11 @@ GRANT EXECUTE ON FUNCTION queen.receive_order TO PUBLIC;
 -- Leases again the messages after the offset `expired` whose visibility timeout has ended, to the receives from number `pop` to
 -- `last_pop` in turn. Returns a row of the kind `leased` or `redrive` for each. Without `in_order`, it starts at the `marks`
 -- of begin_due_scan, and leaves room for the new messages that a delivery waits behind. A final row may say why it stopped early:
---   more_due   A message is visible, but the receives are full or no redrives are left.
+--   more_due   A message is visible, but the receives are full, or no redrives or `slots` are left.
 --   blocked    With `in_order`, a message is locked, or hidden until `blocked_until`.
 CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, delivered bigint, last_offset bigint, delay int,
     marks timestamptz[], at timestamptz, in_order boolean, target int, receives_max int, redrives_left int, reaper uuid, leases uuid[],
-    seconds float8[], wanted int[], pop int, last_pop int)
+    seconds float8[], wanted int[], pop int, last_pop int, slots bigint DEFAULT NULL)
 RETURNS TABLE (kind text, taken bigint, attempt int, first_received timestamptz, blocked_until timestamptz) LANGUAGE plpgsql AS $$
 DECLARE
     delivery record;
@@ -223,7 +268,7 @@ DECLARE
     full_since timestamptz := at;
 BEGIN
     IF NOT in_order THEN
-        room := (SELECT sum(messages) FROM unnest(wanted[pop:last_pop]) messages);
+        room := least((SELECT sum(messages) FROM unnest(wanted[pop:last_pop]) messages), slots);
         full_since := least(at, queen.waiting_since(partition, delivered + room, last_offset, delay));
     END IF;
     FOR delivery IN
@@ -242,7 +287,7 @@ BEGIN
          WHERE NOT in_order)
         ORDER BY behind_since NULLS FIRST, log_offset
     LOOP
-        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0) THEN
+        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0 OR slots = 0) THEN
             kind := 'more_due';
             RETURN NEXT;
             RETURN;
@@ -269,9 +314,10 @@ BEGIN
         ELSE
             attempt := least(delivery.receives + 1, 2e9);
             UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
-                first_at = first_received, receives = attempt, is_final = false WHERE ctid = delivery.address;
+                first_at = first_received, receives = attempt, is_final = false, is_waiting = NULL WHERE ctid = delivery.address;
             kind := 'leased';
             room := room - 1;
+            slots := slots - 1;
             wanted[pop] := wanted[pop] - 1;
             pop := pop + (wanted[pop] = 0)::int;
         END IF;

@@ -11,6 +11,7 @@
 --                   For a redelivery that could count as stuck, `wait` holds its excused attempts.
 --   exhausted       `reaper` has leased a message.
 --   visited         At least `last` more messages can be delivered now, and others perhaps after `wait` seconds.
+--   limited         The partition of the preceding row is at a limit (limits.sql), so new messages cannot end its wait.
 --   blocked         A message of the partition waits until the group's current last delivery has ended.
 --   no_cursor       The group has no cursor in the partition.
 --   stale           The group does not exist on this queue, or the queue is ordered.
@@ -37,6 +38,15 @@ DECLARE
     owners int[];
     final_pops int[] := '{}';
     amount int;
+    is_first_waiting boolean;
+    -- These stay NULL unless the queue limits its partitions.
+    free record;
+    slots bigint;
+    redelivered bigint[];
+    slot_offsets bigint[];
+    bucket_full_at timestamptz;
+    must_save boolean;
+    limited_until timestamptz;
 BEGIN
     -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
     IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
@@ -86,6 +96,14 @@ BEGIN
             delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
             due := visit.at;
         END IF;
+        IF options.limits_partitions THEN
+            free := queen.free_slots(partition, reader, visit, demand);
+            slots := free.slots;
+            demand := least(demand, slots);
+            redelivered := NULL;
+            slot_offsets := NULL;
+            bucket_full_at := NULL;
+        END IF;
 
         -- First the messages whose lease or retry delay has ended.
         redelivered_to := NULL;
@@ -93,7 +111,7 @@ BEGIN
             due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
             due_classes := NULL;
         END IF;
-        IF due <= visit.at THEN
+        IF due <= visit.at AND demand > 0 THEN
             scan := queen.begin_due_scan(visit.address, due, visit.at, queen.class_limits(options.deliveries_max, receives_max => NULL));
             FOR kind, pop, first, attempt IN
                 SELECT * FROM queen.take_due(partition, reader, visit, scan, delivered, demand, options.delay, reaper, leases, seconds,
@@ -110,13 +128,27 @@ BEGIN
                 wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
                 is_empty[pop] := false;
                 redelivered_to := redelivered_to || pop;
+                IF slots IS NOT NULL THEN
+                    redelivered := redelivered || first;
+                    slots := slots - 1;
+                END IF;
             END LOOP;
             SELECT * INTO due, visit.address, due_classes
             FROM queen.end_due_scan(partition, reader, visit, scan, redelivered_to IS NULL AND delivered >= visit.last_offset, due);
         END IF;
-        finished := coalesce(queen.finished_to(partition, reader, visit.committed, CASE WHEN due IS NOT NULL THEN delivered END), delivered);
-        IF finished = delivered THEN
-            due := NULL;
+        IF due IS NULL THEN
+            finished := delivered;
+        ELSE
+            SELECT log_offset - 1, is_waiting INTO finished, is_first_waiting FROM queen.deliveries
+            WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed ORDER BY log_offset LIMIT 1;
+            IF NOT FOUND THEN
+                finished := delivered;
+                due := NULL;
+            ELSIF is_first_waiting THEN
+                -- The next statement delivers the message.
+                due := least(due, queen.wake_waiting(partition, reader, finished + 1, visit.at));
+                due_classes := ARRAY[queen.class_immediate()];
+            END IF;
         END IF;
 
         -- Then new messages.
@@ -130,7 +162,7 @@ BEGIN
         attempt := 1;
         last := delivered;
         FOR n IN 1..pops LOOP
-            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n]);
+            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n], delivered + slots - last);
             IF amount > 0 THEN
                 pop := n;
                 first := last + 1;
@@ -154,18 +186,27 @@ BEGIN
             END IF;
         END LOOP;
 
+        IF slots IS NOT NULL THEN
+            SELECT * INTO slot_offsets, bucket_full_at, must_save, slots, limited_until
+            FROM queen.fill_slots(free, redelivered, finished, delivered, last, seconds, visit.at);
+        END IF;
         IF last > delivered THEN
             delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, final_pops, visit.at, NULL);
-            due := queen.save_visit(visit.address, finished, delivered, due, visit.at);
-        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, visit.at, slot_offsets, bucket_full_at);
+        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due OR must_save THEN
             due := queen.save_visit(visit.address, finished, delivered, due,
-                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END);
+                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END, slot_offsets, bucket_full_at);
         END IF;
 
         kind := 'visited';
-        last := greatest(visible - delivered, 0);
+        last := least(greatest(visible - delivered, 0), slots);
         wait := date_part('epoch', least(due, visible_at) - visit.at);
-        IF due <= visit.at THEN
+        IF slots = 0 AND (visible > delivered OR due <= visit.at) THEN
+            wait := date_part('epoch', limited_until - visit.at);
+            RETURN NEXT;
+            kind := 'limited';
+            pop := NULL;
+        ELSIF due <= visit.at THEN
             -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
             wait := 0.25;
             blocked_until := CASE WHEN due_classes = ARRAY[queen.class_last_delivery()] AND last = 0
@@ -204,7 +245,7 @@ END $$;
 GRANT EXECUTE ON FUNCTION queen.adopt_ordered_batch TO PUBLIC;
 
 -- Leases due messages again, and returns a row for each, with the kinds of take_messages. `scan` is the result of begin_due_scan, new
--- messages follow the offset `delivered`, and `demand` is the sum of `wanted`.
+-- messages follow the offset `delivered`, and `demand` is the most messages to lease in total.
 CREATE OR REPLACE FUNCTION queen.take_due(partition bigint, reader int, visit record, scan record, delivered bigint, demand bigint,
     delay int, reaper uuid, leases uuid[], seconds float8[], wanted int[], shares int[], is_empty boolean[])
 RETURNS TABLE (kind text, pop int, taken bigint, attempt int) LANGUAGE plpgsql AS $$
@@ -267,7 +308,7 @@ BEGIN
             RETURN NEXT;
             CONTINUE;
         END IF;
-        CONTINUE WHEN bounds[delivery.class] IS NULL;
+        CONTINUE WHEN bounds[delivery.class] IS NULL OR demand = 0;
         pop := NULL;
         FOR n IN 1..cardinality(leases) LOOP
             IF wanted[n] > 0 AND received[n] * shares[n] < delivery.backlog AND (is_empty[n] OR NOT delivery.is_alone) THEN
@@ -282,8 +323,9 @@ BEGIN
         attempt := least(delivery.receives + 1, 2e9);
         UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
             excused_attempts = queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at),
-            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery())
+            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery()), is_waiting = NULL
         WHERE ctid = delivery.address;
+        demand := demand - 1;
         wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;
         received[pop] := received[pop] + 1;
         is_empty[pop] := false;

@@ -21,7 +21,8 @@ WITH held AS MATERIALIZED (
 groups AS MATERIALIZED (
     SELECT g.id, g.name, q.* FROM queen.consumer_groups g, LATERAL (
         SELECT id AS queue_id, retry_limit, retry_delay, retry_backoff, retry_delay_max,
-               dead_letter_queue OR dlq_after_max_retries AS dead_letters, max_concurrency > 0 OR profile IS NOT NULL AS may_block
+               dead_letter_queue OR dlq_after_max_retries AS dead_letters,
+               max_concurrency > 0 OR max_concurrency_per_partition > 0 OR profile IS NOT NULL AS may_block
         FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
     WHERE g.id = ANY (ARRAY (SELECT group_id FROM held)) AND (NOT g.fenced OR queen.check_queue(g.queue_id)))
 SELECT d.partition_id, d.group_id, d.log_offset, d.lease_id, d.due_at > statement_timestamp() AS is_live, d.failures,

@@ -2,6 +2,13 @@
 DROP FUNCTION queen.ack_message(text, text, text, text, text, bigint, boolean);
 DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint, boolean);
 DROP FUNCTION queen.take_messages(int, int, bigint[], uuid, uuid[], float8[], int[], int[], int[], boolean[]);
+DROP FUNCTION queen.save_visit;
+DROP FUNCTION queen.receive_due;
+-- This function gains result columns.
+DROP FUNCTION queen.begin_leasing;
+
+-- Whether the broker knows the header queen-wait and the limits per partition.
+ALTER TABLE queen.brokers ADD COLUMN knows_waiting_jobs boolean NOT NULL DEFAULT false;
 
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
@@ -45,15 +52,18 @@ CREATE OR REPLACE FUNCTION queen.jobs_of_cursor(part bigint, stored_from bigint,
     conflates boolean, low bigint, high bigint)
 RETURNS TABLE (log_offset bigint, attempts int, failures int, lease_id uuid, due_at timestamptz, last_error bytea, state text, is_due boolean)
 LANGUAGE sql STABLE AS $$
-    SELECT j.*, coalesce(j.due_at <= statement_timestamp(), true)
+    SELECT j.*, coalesce(j.due_at <= statement_timestamp(), j.state <> 'waiting')
     FROM (SELECT *, greatest(committed + 1, stored_from) AS first, coalesce(batch_end, attempt_end) AS last,
                  queen.error_offset(last_error) AS failed
           FROM queen.log_consumers WHERE partition_id = part AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c
     CROSS JOIN LATERAL (
-        (SELECT log_offset, receives, failures, lease_id, due_at, last_error,
+        -- The stored due time of a message that was held back says nothing about its delivery.
+        (SELECT log_offset, receives, failures, lease_id, CASE WHEN is_waiting IS NOT TRUE THEN due_at END AS due_at, last_error,
              CASE WHEN lease_id IS NOT NULL AND due_at > statement_timestamp() THEN 'running'
+                  WHEN is_waiting AND log_offset - 1 > (SELECT queen.finished_to(part, reader, c.first - 1, c.handed_out)) THEN 'waiting'
+                  WHEN is_waiting THEN 'pending'
                   WHEN failures + expiries > 0 OR num_nonnulls(lease_id, last_error) > 0 OR due_at > statement_timestamp() THEN 'retrying'
-                  ELSE 'pending' END
+                  ELSE 'pending' END AS state
          FROM queen.deliveries d WHERE c.handed_out IS NOT NULL AND partition_id = part AND group_id = reader
              AND log_offset BETWEEN greatest(c.first, low) AND high
              AND (SELECT group_name = reader_name FROM queen.group_replays WHERE partition_id = part AND log_offset = d.log_offset) IS NOT FALSE
@@ -373,6 +383,56 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.ack_message FROM PUBLIC;
 
+-- src/store/staged/functions/push_checks.sql
+CREATE OR REPLACE FUNCTION queen.checked_headers(headers jsonb) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+    name text;
+    value jsonb;
+    members text[] := '{}';
+    bytes bigint := 0;
+    older_broker text;
+BEGIN
+    IF jsonb_typeof(headers) <> 'object' THEN
+        PERFORM queen.refuse_value('options.headers must be an object whose values are strings');
+    END IF;
+    FOR name, value IN SELECT * FROM jsonb_each(headers) LOOP
+        IF name COLLATE "C" !~ '^[a-z0-9._-]{1,64}$' THEN
+            PERFORM queen.refuse_value(format('options.headers: the name %s must have 1 to 64 characters from a-z 0-9 . _ -', to_json(left(name, 80))));
+        ELSIF name = 'queen-wait' AND value <> '"earlier"' THEN
+            PERFORM queen.refuse_value('options.headers.queen-wait must be "earlier"');
+        ELSIF starts_with(name, 'queen-') AND name <> 'queen-wait' THEN
+            PERFORM queen.refuse_value(format('options.headers.%s: names that start with queen- are reserved', name));
+        ELSIF jsonb_typeof(value) <> 'string' THEN
+            PERFORM queen.refuse_value(format('options.headers.%s must be a string', name));
+        ELSIF cardinality(members) = 64 THEN
+            PERFORM queen.refuse_value('options.headers may have at most 64 headers');
+        END IF;
+        bytes := bytes + octet_length(name) + octet_length(convert_to(value #>> '{}', 'UTF8'));
+        IF bytes > 8192 THEN
+            PERFORM queen.refuse_value('options.headers may have at most 8192 bytes of names and values');
+        END IF;
+        members := members || format('"%s":%s', name, value);
+    END LOOP;
+    IF headers ? 'queen-wait' THEN
+        older_broker := queen.broker_without_waiting_jobs();
+        IF older_broker IS NOT NULL THEN
+            RAISE EXCEPTION 'upgrade the broker "%" before sending the header queen-wait', older_broker USING ERRCODE = 'feature_not_supported';
+        END IF;
+    END IF;
+    RETURN '{' || nullif(array_to_string(members, ','), '') || '}';
+END $$;
+REVOKE ALL ON FUNCTION queen.checked_headers FROM PUBLIC;
+
+-- src/store/staged/functions/push_checks.sql
+CREATE OR REPLACE FUNCTION queen.broker_without_waiting_jobs() RETURNS text
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    -- An application's snapshot can be as old as its transaction.
+    RETURN (SELECT min(name) FROM queen.brokers WHERE NOT knows_waiting_jobs AND last_seen > transaction_timestamp() - interval '10 seconds');
+END $$;
+GRANT EXECUTE ON FUNCTION queen.broker_without_waiting_jobs TO PUBLIC;
+
 -- src/store/staged/functions/roles.sql
 CREATE OR REPLACE PROCEDURE queen.grant_ack(role regrole, tenant uuid DEFAULT NULL)
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -606,6 +666,208 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.end_due_scan TO PUBLIC;
 
+-- src/store/unordered/functions/expiry.sql
+CREATE OR REPLACE FUNCTION queen.skip_expired(partition bigint, reader int, visit record, expired bigint, retention int)
+RETURNS tid LANGUAGE plpgsql AS $$
+DECLARE
+    delivered constant bigint := greatest(visit.handed_out, visit.committed);
+    address tid := visit.address;
+    skipped bigint;
+    unreported bigint;
+BEGIN
+    WITH gone AS (
+        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed
+                AND log_offset <= expired AND (retention IS NOT NULL OR lease_id IS NULL OR coalesce(due_at, visit.at) <= visit.at)
+            LIMIT 10000 FOR UPDATE SKIP LOCKED))
+        RETURNING log_offset)
+    SELECT count(*) + greatest(expired - delivered, 0),
+           count(*) FILTER (WHERE log_offset >= visit.log_start) + greatest(expired - greatest(delivered, visit.log_start - 1), 0)
+    INTO skipped, unreported FROM gone;
+    IF unreported > 0 THEN
+        INSERT INTO queen.unread_expiries (queue_id, messages, seconds) VALUES (visit.queue_id, unreported, retention);
+    END IF;
+    IF skipped > 0 THEN
+        -- save_visit adds the distance by which the cursor moves, after which the count must not be negative.
+        UPDATE queen.log_consumers SET handed_out = CASE WHEN handed_out IS NOT NULL THEN greatest(handed_out, expired) END,
+            total_consumed = greatest(coalesce(total_consumed, committed + 1) - skipped,
+                                      committed - queen.finished_to(partition, reader, committed, greatest(delivered, expired)))
+        WHERE ctid = address RETURNING ctid INTO address;
+    END IF;
+    RETURN address;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.skip_expired TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.begin_leasing(queue int, reader int,
+    OUT tenant uuid, OUT queue_name text, OUT deliveries_max int, OUT delay int, OUT retention int, OUT limits_partitions boolean)
+LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT q.tenant, q.name, q.max_deliveries, q.delayed_processing,
+           CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END,
+           q.limits_partitions
+    INTO tenant, queue_name, deliveries_max, delay, retention, limits_partitions
+    FROM queen.consumer_groups g, LATERAL (
+        SELECT q.tenant, q.name, q.ordered, q.max_deliveries, q.delayed_processing, q.retention_enabled, q.retention_seconds,
+               q.max_concurrency_per_partition > 0 OR q.max_rate_per_partition > 0 AS limits_partitions
+        FROM queen.queues q WHERE q.id = g.queue_id OFFSET 0) q
+    WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+END $$;
+GRANT EXECUTE ON FUNCTION queen.begin_leasing TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.save_visit(address tid, finished bigint, delivered bigint, due timestamptz, served_at timestamptz,
+    slot_offsets bigint[] DEFAULT NULL, bucket_full_at timestamptz DEFAULT NULL)
+RETURNS timestamptz LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE queen.log_consumers SET committed = finished, total_consumed = total_consumed + (finished - committed), next_due = due,
+        handed_out = nullif(delivered, finished), handed_at = served_at, due_marks = CASE WHEN due <= clock_timestamp() THEN due_marks END,
+        worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
+        attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, last_error = NULL,
+        running = slot_offsets, rate_at = bucket_full_at
+    WHERE ctid = address;
+    RETURN due;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.save_visit TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.refill_time(tokens float8, rate_max float8) RETURNS interval LANGUAGE sql IMMUTABLE AS $$
+    SELECT make_interval(secs => ceil(tokens / rate_max * 1e6) / 1e6)
+$$;
+GRANT EXECUTE ON FUNCTION queen.refill_time TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.next_token_at(rate_at timestamptz, rate_max float8) RETURNS timestamptz LANGUAGE sql STABLE AS $$
+    SELECT rate_at - queen.refill_time(greatest(rate_max, 1) - 1, rate_max)
+$$;
+GRANT EXECUTE ON FUNCTION queen.next_token_at TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.slot_holders(partition bigint, reader int, running bigint[])
+RETURNS TABLE (address tid, log_offset bigint, due_at timestamptz) LANGUAGE sql STABLE AS $$
+    SELECT d.ctid, d.log_offset, d.due_at FROM unnest(running) listed, LATERAL (
+        SELECT ctid, log_offset, due_at, lease_id FROM queen.deliveries
+        WHERE partition_id = partition AND group_id = reader AND log_offset = listed LIMIT 1) d
+    WHERE d.lease_id IS NOT NULL
+$$;
+GRANT EXECUTE ON FUNCTION queen.slot_holders TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.free_slots(partition bigint, reader int, visit record, demand bigint,
+    OUT slots bigint, OUT offsets bigint[], OUT full_at timestamptz, OUT frees_at timestamptz, OUT has_changed boolean,
+    OUT concurrency_max int, OUT rate_max float8)
+LANGUAGE plpgsql AS $$
+DECLARE
+    at constant timestamptz := visit.at;
+    burst float8;
+    stored record;
+    expired tid[];
+BEGIN
+    SELECT max_concurrency_per_partition, max_rate_per_partition INTO concurrency_max, rate_max FROM queen.queues WHERE id = visit.queue_id;
+    SELECT running, rate_at INTO stored FROM queen.log_consumers WHERE ctid = visit.address;
+    IF rate_max > 0 THEN
+        burst := greatest(rate_max, 1);
+        -- A time beyond that of an empty bucket comes from a wrong clock or a lower rate. The corrected time must be saved.
+        full_at := CASE WHEN stored.rate_at IS NOT NULL THEN least(stored.rate_at, at + queen.refill_time(burst, rate_max)) END;
+        slots := CASE WHEN queen.next_token_at(full_at, rate_max) > at THEN 0
+                      ELSE greatest(floor(burst - date_part('epoch', greatest(full_at, at) - at) * rate_max), 1) END;
+    END IF;
+
+    IF concurrency_max > 0 THEN
+        offsets := stored.running;
+        IF slots IS DISTINCT FROM 0 AND concurrency_max - cardinality(offsets) <= least(demand, slots) THEN
+            SELECT array_agg(log_offset), min(due_at) FILTER (WHERE due_at > at), array_agg(address) FILTER (WHERE due_at <= at)
+            INTO offsets, frees_at, expired FROM queen.slot_holders(partition, reader, offsets);
+        END IF;
+        IF expired IS NOT NULL THEN
+            -- A new row version makes an extension fail that has already seen the lease live. A locked row keeps its slot.
+            WITH ended AS (
+                UPDATE queen.deliveries SET due_at = due_at WHERE ctid = ANY (ARRAY (
+                    SELECT ctid FROM queen.deliveries WHERE ctid = ANY (expired) AND coalesce(due_at, at) <= at FOR UPDATE SKIP LOCKED))
+                RETURNING log_offset)
+            SELECT nullif(ARRAY (SELECT unnest(offsets) EXCEPT SELECT log_offset FROM ended), '{}'),
+                   CASE WHEN (SELECT count(*) FROM ended) < cardinality(expired) THEN least(frees_at, at + interval '250 milliseconds')
+                        ELSE frees_at END
+            INTO offsets, frees_at;
+        END IF;
+        slots := least(slots, greatest(concurrency_max - coalesce(cardinality(offsets), 0), 0));
+    END IF;
+    has_changed := cardinality(offsets) IS DISTINCT FROM cardinality(stored.running) OR full_at IS DISTINCT FROM stored.rate_at;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.free_slots TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.fill_slots(free record, redelivered bigint[], finished bigint, delivered bigint, last bigint,
+    seconds float8[], at timestamptz,
+    OUT running bigint[], OUT rate_at timestamptz, OUT must_save boolean, OUT slots_left bigint, OUT limited_until timestamptz)
+LANGUAGE plpgsql AS $$
+DECLARE
+    leased constant bigint := coalesce(cardinality(redelivered), 0) + last - delivered;
+    frees_at timestamptz := free.frees_at;
+BEGIN
+    running := CASE WHEN finished < last THEN free.offsets END;
+    rate_at := free.full_at;
+    must_save := free.has_changed OR leased > 0;
+    slots_left := free.slots - leased;
+    IF leased > 0 AND free.rate_max > 0 THEN
+        rate_at := greatest(rate_at, at) + queen.refill_time(leased, free.rate_max);
+    END IF;
+    IF leased > 0 AND free.concurrency_max > 0 THEN
+        SELECT ARRAY (SELECT listed FROM unnest(running || redelivered) listed WHERE listed > finished
+                      UNION SELECT generate_series(delivered + 1, last)),
+               least(frees_at, at + make_interval(secs => (SELECT min(duration) FROM unnest(seconds) duration)))
+        INTO running, frees_at;
+    END IF;
+    IF slots_left = 0 THEN
+        limited_until := greatest(at, CASE WHEN free.rate_max > 0 THEN queen.next_token_at(rate_at, free.rate_max) END,
+                                  CASE WHEN cardinality(running) >= free.concurrency_max THEN frees_at END);
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.fill_slots TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.refund_rate(partition bigint, reader int, offsets bigint[], lease uuid) RETURNS bigint
+LANGUAGE plpgsql AS $$
+DECLARE
+    rate_max constant float8 := (SELECT max_rate_per_partition FROM queen.queues
+                                 WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader AND NOT fenced));
+    messages bigint;
+    taken_at timestamptz;
+    address tid;
+BEGIN
+    SELECT count(*), min(started_at) INTO messages, taken_at FROM queen.deliveries
+    WHERE rate_max > 0 AND partition_id = partition AND group_id = reader AND log_offset = ANY (offsets) AND (lease_id = lease) IS TRUE;
+    IF messages > 0 THEN
+        SELECT ctid INTO address FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+        ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+        UPDATE queen.log_consumers
+        SET rate_at = rate_at - make_interval(secs => greatest(messages / rate_max - abs(date_part('epoch', clock_timestamp() - taken_at)), 0))
+        WHERE ctid = address;
+    END IF;
+    RETURN messages;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.refund_rate TO PUBLIC;
+
+-- src/store/unordered/functions/limits.sql
+CREATE OR REPLACE FUNCTION queen.limited_until(partition bigint, reader int, running bigint[], rate_at timestamptz, concurrency_max int,
+    rate_max float8, at timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    until timestamptz;
+BEGIN
+    IF rate_max > 0 THEN
+        -- Only a pop can correct a time that is too far ahead.
+        until := CASE WHEN rate_at <= at + queen.refill_time(greatest(rate_max, 1), rate_max) THEN queen.next_token_at(rate_at, rate_max) END;
+    END IF;
+    IF concurrency_max BETWEEN 1 AND cardinality(running) THEN
+        until := greatest(until, (SELECT min(due_at) FROM queen.slot_holders(partition, reader, running) WHERE due_at > at
+                                  HAVING count(*) >= concurrency_max));
+    END IF;
+    RETURN CASE WHEN until > at THEN until END;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.limited_until TO PUBLIC;
+
 -- src/store/unordered/functions/named.sql
 CREATE OR REPLACE FUNCTION queen.named_deliveries(lease uuid, partitions bigint[], hashes bytea[]) RETURNS tid[]
 LANGUAGE plpgsql STABLE AS $$
@@ -658,6 +920,86 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.named_deliveries TO PUBLIC;
 
+-- src/store/unordered/functions/receipts.sql
+CREATE OR REPLACE FUNCTION queen.change_received(reader int, in_order boolean, partitions bigint[], offsets bigint[], leases uuid[],
+    received timestamptz[], seconds int[])
+RETURNS TABLE (entry int, outcome text) LANGUAGE plpgsql AS $$
+DECLARE
+    at timestamptz := clock_timestamp();
+    due timestamptz;
+    deleted int[];
+    retention int;
+    has_slots boolean;
+    stored timestamptz;
+    last_locked int;
+    d record;
+BEGIN
+    PERFORM FROM queen.consumer_groups WHERE id = reader AND (NOT fenced OR queen.check_queue(queue_id))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+    WITH named AS MATERIALIZED (
+        SELECT n, (SELECT ctid FROM queen.deliveries WHERE partition_id = partitions[n] AND group_id = reader AND log_offset = offsets[n]
+                       AND coalesce(lease_id = leases[n] AND due_at > at AND (xmax = '0' OR xmax = xmin), false) LIMIT 1) AS address
+        FROM generate_series(1, cardinality(partitions)) n WHERE seconds[n] IS NULL),
+    gone AS (DELETE FROM queen.deliveries r USING named WHERE r.ctid = address AND coalesce(r.lease_id = leases[n], false) RETURNING n)
+    SELECT array_agg(n) INTO deleted FROM gone;
+    IF cardinality(deleted) = cardinality(partitions) THEN
+        RETURN;
+    END IF;
+
+    SELECT CASE WHEN retention_enabled THEN retention_seconds END, max_concurrency_per_partition > 0 INTO retention, has_slots
+    FROM queen.queues WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader);
+    FOR entry IN
+        SELECT n FROM generate_series(1, cardinality(partitions)) n WHERE n <> ALL (coalesce(deleted, '{}')) ORDER BY partitions[n], offsets[n], n
+    LOOP
+        SELECT ctid, * INTO d FROM queen.deliveries WHERE partition_id = partitions[entry] AND group_id = reader AND log_offset = offsets[entry]
+        LIMIT 1 FOR UPDATE SKIP LOCKED;
+        at := clock_timestamp();
+        due := at + make_interval(secs => seconds[entry]);
+        stored := queen.stored_at(partitions[entry], offsets[entry]);
+        outcome := NULL;
+        IF (partitions[entry], offsets[entry]) = (partitions[last_locked], offsets[last_locked]) THEN
+            -- The changes of one message must keep their order.
+            outcome := 'locked';
+        ELSIF NOT FOUND AND EXISTS (SELECT FROM queen.deliveries WHERE partition_id = partitions[entry] AND group_id = reader
+                                    AND log_offset = offsets[entry]) THEN
+            outcome := 'locked';
+            last_locked := entry;
+        ELSIF NOT FOUND AND in_order AND EXISTS (SELECT FROM unnest(deleted) n WHERE n > entry AND leases[n] <> leases[entry]
+                                                 AND (partitions[n], offsets[n]) = (partitions[entry], offsets[entry])) THEN
+            -- In request order, this outdated receipt comes before the entry that has deleted the message.
+            outcome := 'expired';
+        ELSIF NOT FOUND THEN
+            PERFORM FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partitions[entry] AND partitions[entry] ORDER BY id DESC LIMIT 1) p
+            WHERE p.queue_id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader)
+                AND offsets[entry] > greatest(p.log_start - 1, (SELECT greatest(handed_out, committed) FROM queen.log_consumers
+                    WHERE partition_id = p.id AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1));
+            outcome := CASE WHEN FOUND THEN 'expired' ELSE 'gone' END;
+        ELSIF stored IS NULL OR retention > 0 AND stored <= at - make_interval(secs => retention) THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+            outcome := CASE WHEN due IS NOT NULL THEN 'gone' END;
+        ELSIF coalesce(d.first_at, d.started_at) > received[entry]
+            OR in_order AND (d.lease_id IS DISTINCT FROM leases[entry] OR d.due_at <= at)
+            -- A message that has become visible has lost its slot, and needs a receive to get another.
+            OR has_slots AND due > at AND (d.lease_id IS NULL OR d.due_at <= at) THEN
+            outcome := 'expired';
+        ELSIF due IS NULL THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+        ELSIF due > received[entry] + interval '12 hours' THEN
+            outcome := 'too_long';
+        ELSE
+            UPDATE queen.deliveries SET lease_id = coalesce(lease_id, leases[entry]), started_at = at, due_at = due WHERE ctid = d.ctid;
+            -- A new lease can change the row's class in queen.due_class.
+            IF due < d.due_at OR d.lease_id IS NULL THEN
+                PERFORM queen.note_due(d.partition_id, reader, due);
+            END IF;
+        END IF;
+        IF outcome IS NOT NULL THEN
+            RETURN NEXT;
+        END IF;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.change_received TO PUBLIC;
+
 -- src/store/unordered/functions/receive.sql
 CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
     seconds float8[], wanted int[], in_order boolean, target int, receives_max int, needs_cursors boolean, checks_timers boolean)
@@ -690,6 +1032,15 @@ DECLARE
     last_pop int;
     has_yielded boolean;
     has_more_due boolean;
+    is_first_waiting boolean;
+    -- These stay NULL unless the queue limits its partitions.
+    free record;
+    slots bigint;
+    redelivered bigint[];
+    slot_offsets bigint[];
+    bucket_full_at timestamptz;
+    must_save boolean;
+    limited_until timestamptz;
 BEGIN
     options := queen.begin_leasing(queue, reader);
     IF options.tenant IS NULL THEN
@@ -732,7 +1083,17 @@ BEGIN
         END IF;
         partition_name := visit.partition_name;
         delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
-        finished := coalesce(queen.finished_to(partition, reader, visit.committed, visit.handed_out), delivered);
+        IF visit.handed_out IS NULL THEN
+            finished := delivered;
+        ELSE
+            SELECT log_offset - 1, is_waiting, visit.next_due INTO finished, is_first_waiting, due FROM queen.deliveries
+            WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed ORDER BY log_offset LIMIT 1;
+            IF NOT FOUND THEN
+                finished := visit.handed_out;
+            ELSIF is_first_waiting THEN
+                due := least(due, queen.wake_waiting(partition, reader, finished + 1, at));
+            END IF;
+        END IF;
         expired := greatest(finished, visit.log_start - 1);
         IF options.retention > 0 THEN
             expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
@@ -742,9 +1103,16 @@ BEGIN
             visit.address := queen.skip_expired(partition, reader, visit, expired, coalesce(options.retention, 0));
             finished := queen.finished_to(partition, reader, finished, delivered);
         END IF;
+        IF options.limits_partitions THEN
+            free := queen.free_slots(partition, reader, visit, (SELECT sum(messages) FROM unnest(wanted) messages));
+            slots := free.slots;
+            redelivered := NULL;
+            slot_offsets := NULL;
+            bucket_full_at := NULL;
+        END IF;
 
         -- First the messages whose visibility timeout has ended.
-        due := CASE WHEN finished < delivered THEN visit.next_due END;
+        due := CASE WHEN finished < delivered THEN due END;
         last_pop := CASE WHEN in_order THEN pop ELSE pops END;
         blocked_until := NULL;
         has_yielded := false;
@@ -757,10 +1125,10 @@ BEGIN
                 marks := scan.marks;
             END IF;
         END IF;
-        IF due <= at OR in_order AND finished < delivered THEN
+        IF (due <= at OR in_order AND finished < delivered) AND slots IS DISTINCT FROM 0 THEN
             FOR kind, first, attempt, first_received, blocked_until IN
                 SELECT * FROM queen.receive_due(partition, reader, expired, delivered, visit.last_offset, options.delay, marks, at, in_order,
-                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop)
+                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop, slots)
             LOOP
                 has_more_due := kind = 'more_due';
                 EXIT WHEN has_more_due OR kind = 'blocked';
@@ -772,6 +1140,10 @@ BEGIN
                     has_yielded := true;
                     wanted[pop] := wanted[pop] - 1;
                     pop := pop + (wanted[pop] = 0)::int;
+                    IF slots IS NOT NULL THEN
+                        redelivered := redelivered || first;
+                        slots := slots - 1;
+                    END IF;
                 END IF;
             END LOOP;
         END IF;
@@ -792,8 +1164,8 @@ BEGIN
         first_received := at;
         last := delivered;
         owners := '{}';
-        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
-            amount := least(wanted[pop], visible - last);
+        WHILE pop <= last_pop AND last < least(visible, delivered + slots) AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last, delivered + slots - last);
             first := last + 1;
             last := last + amount;
             RETURN NEXT;
@@ -803,14 +1175,19 @@ BEGIN
             wanted[pop] := wanted[pop] - amount;
             pop := pop + (wanted[pop] = 0)::int;
         END LOOP;
+        IF slots IS NOT NULL THEN
+            SELECT * INTO slot_offsets, bucket_full_at, must_save, slots, limited_until
+            FROM queen.fill_slots(free, redelivered, finished, delivered, last, seconds, at);
+        END IF;
         IF last > delivered THEN
             delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, '{}', at, at);
         END IF;
 
         -- Partitions that are served together tie in queen.receive_order.
         served_at := coalesce(served_at, at);
-        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due THEN
-            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END);
+        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due OR must_save THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END,
+                                    slot_offsets, bucket_full_at);
         END IF;
 
         IF in_order AND has_yielded THEN
@@ -821,6 +1198,16 @@ BEGIN
         kind := 'visited';
         last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
         wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        IF slots IS NOT NULL THEN
+            IF slots = 0 AND (last > 0 OR wait <= 0) THEN
+                last := 0;
+                wait := date_part('epoch', limited_until - at);
+                RETURN NEXT;
+                RETURN QUERY SELECT 'limited', partition, partition_name, NULL::int, first, last, attempt, wait, first_received, at;
+                CONTINUE;
+            END IF;
+            last := least(last, slots);
+        END IF;
         -- A due row that another transaction has locked must not cause a busy loop.
         IF wait <= 0 AND NOT has_yielded THEN
             wait := 0.05;
@@ -833,7 +1220,7 @@ GRANT EXECUTE ON FUNCTION queen.receive_messages TO PUBLIC;
 -- src/store/unordered/functions/receive.sql
 CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, delivered bigint, last_offset bigint, delay int,
     marks timestamptz[], at timestamptz, in_order boolean, target int, receives_max int, redrives_left int, reaper uuid, leases uuid[],
-    seconds float8[], wanted int[], pop int, last_pop int)
+    seconds float8[], wanted int[], pop int, last_pop int, slots bigint DEFAULT NULL)
 RETURNS TABLE (kind text, taken bigint, attempt int, first_received timestamptz, blocked_until timestamptz) LANGUAGE plpgsql AS $$
 DECLARE
     delivery record;
@@ -842,7 +1229,7 @@ DECLARE
     full_since timestamptz := at;
 BEGIN
     IF NOT in_order THEN
-        room := (SELECT sum(messages) FROM unnest(wanted[pop:last_pop]) messages);
+        room := least((SELECT sum(messages) FROM unnest(wanted[pop:last_pop]) messages), slots);
         full_since := least(at, queen.waiting_since(partition, delivered + room, last_offset, delay));
     END IF;
     FOR delivery IN
@@ -861,7 +1248,7 @@ BEGIN
          WHERE NOT in_order)
         ORDER BY behind_since NULLS FIRST, log_offset
     LOOP
-        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0) THEN
+        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0 OR slots = 0) THEN
             kind := 'more_due';
             RETURN NEXT;
             RETURN;
@@ -888,9 +1275,10 @@ BEGIN
         ELSE
             attempt := least(delivery.receives + 1, 2e9);
             UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
-                first_at = first_received, receives = attempt, is_final = false WHERE ctid = delivery.address;
+                first_at = first_received, receives = attempt, is_final = false, is_waiting = NULL WHERE ctid = delivery.address;
             kind := 'leased';
             room := room - 1;
+            slots := slots - 1;
             wanted[pop] := wanted[pop] - 1;
             pop := pop + (wanted[pop] = 0)::int;
         END IF;
@@ -923,6 +1311,15 @@ DECLARE
     owners int[];
     final_pops int[] := '{}';
     amount int;
+    is_first_waiting boolean;
+    -- These stay NULL unless the queue limits its partitions.
+    free record;
+    slots bigint;
+    redelivered bigint[];
+    slot_offsets bigint[];
+    bucket_full_at timestamptz;
+    must_save boolean;
+    limited_until timestamptz;
 BEGIN
     -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
     IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
@@ -972,6 +1369,14 @@ BEGIN
             delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
             due := visit.at;
         END IF;
+        IF options.limits_partitions THEN
+            free := queen.free_slots(partition, reader, visit, demand);
+            slots := free.slots;
+            demand := least(demand, slots);
+            redelivered := NULL;
+            slot_offsets := NULL;
+            bucket_full_at := NULL;
+        END IF;
 
         -- First the messages whose lease or retry delay has ended.
         redelivered_to := NULL;
@@ -979,7 +1384,7 @@ BEGIN
             due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
             due_classes := NULL;
         END IF;
-        IF due <= visit.at THEN
+        IF due <= visit.at AND demand > 0 THEN
             scan := queen.begin_due_scan(visit.address, due, visit.at, queen.class_limits(options.deliveries_max, receives_max => NULL));
             FOR kind, pop, first, attempt IN
                 SELECT * FROM queen.take_due(partition, reader, visit, scan, delivered, demand, options.delay, reaper, leases, seconds,
@@ -996,13 +1401,27 @@ BEGIN
                 wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
                 is_empty[pop] := false;
                 redelivered_to := redelivered_to || pop;
+                IF slots IS NOT NULL THEN
+                    redelivered := redelivered || first;
+                    slots := slots - 1;
+                END IF;
             END LOOP;
             SELECT * INTO due, visit.address, due_classes
             FROM queen.end_due_scan(partition, reader, visit, scan, redelivered_to IS NULL AND delivered >= visit.last_offset, due);
         END IF;
-        finished := coalesce(queen.finished_to(partition, reader, visit.committed, CASE WHEN due IS NOT NULL THEN delivered END), delivered);
-        IF finished = delivered THEN
-            due := NULL;
+        IF due IS NULL THEN
+            finished := delivered;
+        ELSE
+            SELECT log_offset - 1, is_waiting INTO finished, is_first_waiting FROM queen.deliveries
+            WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed ORDER BY log_offset LIMIT 1;
+            IF NOT FOUND THEN
+                finished := delivered;
+                due := NULL;
+            ELSIF is_first_waiting THEN
+                -- The next statement delivers the message.
+                due := least(due, queen.wake_waiting(partition, reader, finished + 1, visit.at));
+                due_classes := ARRAY[queen.class_immediate()];
+            END IF;
         END IF;
 
         -- Then new messages.
@@ -1016,7 +1435,7 @@ BEGIN
         attempt := 1;
         last := delivered;
         FOR n IN 1..pops LOOP
-            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n]);
+            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n], delivered + slots - last);
             IF amount > 0 THEN
                 pop := n;
                 first := last + 1;
@@ -1040,18 +1459,27 @@ BEGIN
             END IF;
         END LOOP;
 
+        IF slots IS NOT NULL THEN
+            SELECT * INTO slot_offsets, bucket_full_at, must_save, slots, limited_until
+            FROM queen.fill_slots(free, redelivered, finished, delivered, last, seconds, visit.at);
+        END IF;
         IF last > delivered THEN
             delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, final_pops, visit.at, NULL);
-            due := queen.save_visit(visit.address, finished, delivered, due, visit.at);
-        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, visit.at, slot_offsets, bucket_full_at);
+        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due OR must_save THEN
             due := queen.save_visit(visit.address, finished, delivered, due,
-                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END);
+                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END, slot_offsets, bucket_full_at);
         END IF;
 
         kind := 'visited';
-        last := greatest(visible - delivered, 0);
+        last := least(greatest(visible - delivered, 0), slots);
         wait := date_part('epoch', least(due, visible_at) - visit.at);
-        IF due <= visit.at THEN
+        IF slots = 0 AND (visible > delivered OR due <= visit.at) THEN
+            wait := date_part('epoch', limited_until - visit.at);
+            RETURN NEXT;
+            kind := 'limited';
+            pop := NULL;
+        ELSIF due <= visit.at THEN
             -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
             wait := 0.25;
             blocked_until := CASE WHEN due_classes = ARRAY[queen.class_last_delivery()] AND last = 0
@@ -1136,7 +1564,7 @@ BEGIN
             RETURN NEXT;
             CONTINUE;
         END IF;
-        CONTINUE WHEN bounds[delivery.class] IS NULL;
+        CONTINUE WHEN bounds[delivery.class] IS NULL OR demand = 0;
         pop := NULL;
         FOR n IN 1..cardinality(leases) LOOP
             IF wanted[n] > 0 AND received[n] * shares[n] < delivery.backlog AND (is_empty[n] OR NOT delivery.is_alone) THEN
@@ -1151,8 +1579,9 @@ BEGIN
         attempt := least(delivery.receives + 1, 2e9);
         UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
             excused_attempts = queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at),
-            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery())
+            receives = attempt, expiries = delivery.expiries, is_final = (delivery.class = queen.class_last_delivery()), is_waiting = NULL
         WHERE ctid = delivery.address;
+        demand := demand - 1;
         wanted[pop] := CASE WHEN delivery.is_alone THEN 0 ELSE wanted[pop] - 1 END;
         received[pop] := received[pop] + 1;
         is_empty[pop] := false;
@@ -1161,6 +1590,72 @@ BEGIN
     END LOOP;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.take_due TO PUBLIC;
+
+-- src/store/unordered/functions/waiting.sql
+CREATE OR REPLACE FUNCTION queen.check_waiting(partitions bigint[], readers int[], offsets bigint[], leases uuid[])
+RETURNS TABLE (entry bigint, dead_letters int) LANGUAGE plpgsql AS $$
+DECLARE
+    letters_max constant int := 10000;
+    leased record;
+    reader_name text;
+    -- The highest offset that may be delivered.
+    deliverable bigint;
+    held bigint[];
+    letters bigint[];
+BEGIN
+    FOR leased IN
+        SELECT partition, reader, lease, array_agg(log_offset) AS offsets, array_agg(nth) AS entries, max(log_offset) AS last
+        FROM unnest(partitions, readers, offsets, leases) WITH ORDINALITY AS u (partition, reader, log_offset, lease, nth)
+        GROUP BY partition, reader, lease ORDER BY partition, reader
+    LOOP
+        SELECT name INTO reader_name FROM queen.consumer_groups WHERE id = leased.reader AND (NOT fenced OR queen.check_queue(queue_id))
+            AND set_config('lock_timeout', '500ms', true) <> '';
+        deliverable := leased.last;
+        IF leased.lease IS NOT NULL THEN
+            SELECT CASE WHEN lease_id = leased.lease AND log_offset = ANY (leased.offsets) THEN log_offset END INTO deliverable
+            FROM queen.deliveries WHERE partition_id = leased.partition AND group_id = leased.reader AND log_offset > (
+                SELECT committed FROM queen.log_consumers WHERE partition_id = leased.partition
+                    AND group_id BETWEEN leased.reader AND leased.reader ORDER BY group_id DESC LIMIT 1)
+            ORDER BY log_offset LIMIT 1;
+            held := array_remove(leased.offsets, deliverable);
+        END IF;
+        IF leased.lease IS NOT NULL AND held <> '{}' THEN
+            PERFORM queen.refund_rate(leased.partition, leased.reader, held, leased.lease);
+            -- A locked row must not be skipped, because an ack of the whole lease would complete it. No row becomes due earlier, so the
+            -- cursor's next_due stays valid.
+            UPDATE queen.deliveries SET is_waiting = true, lease_id = NULL, receives = 0, expiries = 0, is_final = false, first_at = NULL,
+                excused_attempts = NULL, started_at = clock_timestamp(), due_at = greatest(due_at, clock_timestamp() + interval '1 hour')
+            WHERE partition_id = leased.partition AND group_id = leased.reader AND log_offset = ANY (held)
+                AND (lease_id = leased.lease) IS TRUE;
+        END IF;
+        CONTINUE WHEN deliverable IS NULL;
+
+        letters := ARRAY (
+            (SELECT log_offset FROM queen.dead_letters WHERE partition_id = leased.partition AND log_offset < deliverable
+                 AND (group_name = reader_name) IS TRUE ORDER BY log_offset LIMIT letters_max)
+            UNION ALL
+            (SELECT log_offset FROM queen.staged_letters WHERE partition_id = leased.partition AND log_offset < deliverable
+                 AND group_name = reader_name ORDER BY id LIMIT letters_max)
+            ORDER BY log_offset LIMIT letters_max);
+        RETURN QUERY SELECT nth, width_bucket(log_offset - 1, letters) FROM unnest(leased.entries, leased.offsets) AS u (nth, log_offset)
+                     WHERE leased.lease IS NULL OR log_offset = deliverable;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.check_waiting TO PUBLIC;
+
+-- src/store/unordered/functions/waiting.sql
+CREATE OR REPLACE FUNCTION queen.wake_waiting(partition bigint, reader int, target bigint, at timestamptz) RETURNS timestamptz
+LANGUAGE plpgsql AS $$
+DECLARE
+    due timestamptz;
+BEGIN
+    UPDATE queen.deliveries SET is_waiting = NULL, started_at = least(due_at, at), due_at = least(due_at, at)
+    WHERE ctid = (SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset = target AND is_waiting
+                  LIMIT 1 FOR UPDATE SKIP LOCKED)
+    RETURNING due_at INTO due;
+    RETURN due;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.wake_waiting TO PUBLIC;
 
 -- END functions
 
