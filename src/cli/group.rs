@@ -7,7 +7,7 @@ use super::client::{Broker, escaped};
 use super::confirm::{Confirm, DryRun};
 use super::jobs::{GroupJobs, show_jobs};
 use super::keys::text_of;
-use super::listings::show_groups;
+use super::listings::{show_groups, wait_causes};
 use super::names::{self, items};
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
 use super::queue::reject_verb;
@@ -146,6 +146,7 @@ fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
         let (queue, consumers) = (text_of(&entry["queueName"]), &entry["consumers"]);
         let (waiting, holding) = (count(&consumers["waiting"]), count(&consumers["holdingLeases"]));
         out.line(format!("Consumers of {queue}: {waiting} waiting, {holding} holding leases."))?;
+        wait_causes(entry).iter().try_for_each(|cause| out.line(format!("  {cause}")))?;
         for problem in items(&consumers["problems"]) {
             let [severity, since, found, remedy, command] =
                 ["severity", "since", "found", "remedy", "command"].map(|key| text_of(&problem[key]));
@@ -168,7 +169,13 @@ fn show_partitions(partitions: &[Value], out: &mut Out) -> CliResult {
             text_of(&partition["partition"]),
             count(&partition["offsetLag"]),
             duration(&partition["timeLagSeconds"]),
-            if partition["leaseActive"] == true { "yes" } else { "" }.to_owned(),
+            match (partition["leaseActive"] == true, partition["full"] == true) {
+                (true, true) => "yes (at its limit)",
+                (false, true) => "no (at its limit)",
+                (true, false) => "yes",
+                (false, false) => "",
+            }
+            .to_owned(),
         ]);
     }
     table.print(out, "The group has no partitions yet.")?;

@@ -1,4 +1,5 @@
-//! The jobs of `regent group`, which are the messages that are running or wait for a retry, and `regent message`.
+//! The jobs of `regent group`, which are the messages that are running or wait for a retry or for earlier
+//! jobs, and `regent message`.
 
 use chrono::{DateTime, Utc};
 use clap::builder::NonEmptyStringValueParser;
@@ -16,7 +17,7 @@ use crate::ids::DEFAULT_PARTITION;
 /// The rows of one table. `--json` prints a whole page of the API.
 const JOBS_SHOWN: usize = 20;
 const ERROR_CHARS_SHOWN: usize = 80;
-const STATES: [&str; 2] = ["retrying", "running"];
+const STATES: [&str; 3] = ["retrying", "running", "waiting"];
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("job_action").requires("job_selection").conflicts_with("act")))]
@@ -60,14 +61,14 @@ impl GroupJobs {
     pub async fn pages(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
         // An older broker lacks the route for all queues.
         if let [first, _, ..] = entries
-            && let Ok(pages) = self.pages_of_all(&text_of(&first["name"]), broker).await
+            && let Ok(pages) = self.pages_of_all(&text_of(&first["name"]), entries, broker).await
         {
             return pages;
         }
         self.pages_of_each(entries, broker).await
     }
 
-    async fn pages_of_all(&self, group: &str, broker: &Broker) -> CliResult<Vec<Value>> {
+    async fn pages_of_all(&self, group: &str, entries: &[Value], broker: &Broker) -> CliResult<Vec<Value>> {
         let (mut pages, mut after) = (Vec::new(), None::<String>);
         loop {
             let filter = query(&[("after", after.as_deref()), ("partition", self.partition.as_deref())]);
@@ -83,7 +84,9 @@ impl GroupJobs {
                 }
             }
             let Some(queue) = listed["stoppedAt"].as_str() else { return Ok(pages) };
-            pages.extend(self.pages_of_each(&[json!({"name": group, "queueName": queue})], broker).await);
+            let entry = entries.iter().find(|entry| entry["queueName"] == queue).cloned();
+            let entry = entry.unwrap_or_else(|| json!({"name": group, "queueName": queue}));
+            pages.extend(self.pages_of_each(&[entry], broker).await);
             // An empty parameter counts as absent, and would start the list again.
             after = Some(queue.max("\u{1}").to_owned());
         }
@@ -92,7 +95,8 @@ impl GroupJobs {
     async fn pages_of_each(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
         let mut pages = Vec::new();
         for entry in entries {
-            for state in STATES {
+            // An older broker rejects the state `waiting`, and reports no such jobs.
+            for state in STATES.into_iter().filter(|state| *state != "waiting" || entry["waitingJobs"].is_number()) {
                 let filter = query(&[("state", Some(state)), ("partition", self.partition.as_deref())]);
                 match broker.get(&format!("{}{filter}", jobs_path(entry))).await {
                     Ok(page) if page["total"] == 0 => {}
@@ -160,13 +164,23 @@ fn time_since(at: &Value) -> String {
     at.map(|at| duration(&json!((Utc::now() - at).num_seconds().max(0)))).unwrap_or_default()
 }
 
+/// Says when a job that is not running will be delivered, or what it waits for.
+fn next_attempt(job: &Value) -> String {
+    match job["waitsFor"].as_str() {
+        Some("earlier_jobs") => "after earlier jobs".to_owned(),
+        Some("partition_limit") => "when its partition's limit allows".to_owned(),
+        Some("higher_priority") => format!("after queue {}, which has a higher priority", text_of(&job["higherQueue"])),
+        _ => time_until(&job["nextAttemptAt"]),
+    }
+}
+
 /// Prints the result of [`GroupJobs::pages`].
 pub fn show_jobs(pages: &[Value], out: &mut Out) -> CliResult {
     for page in pages {
-        let (title, head, field) = if page["state"] == "running" {
-            ("Running", "running for", "leaseExpiresAt")
-        } else {
-            ("Waiting for a retry", "next attempt", "nextAttemptAt")
+        let (title, head) = match page["state"].as_str() {
+            Some("running") => ("Running", "running for"),
+            Some("waiting") => ("Waiting for earlier jobs", "next attempt"),
+            _ => ("Waiting for a retry", "next attempt"),
         };
         let jobs = items(&page["jobs"]);
         let part = if jobs.len() > JOBS_SHOWN {
@@ -185,8 +199,8 @@ pub fn show_jobs(pages: &[Value], out: &mut Out) -> CliResult {
                 text_of(&job["transactionId"]),
                 count(&job["attempts"]),
                 match time_since(&job["deliveredAt"]) {
-                    _ if page["state"] != "running" => time_until(&job[field]),
-                    age => format!("{age} (lease expires {})", time_until(&job[field])),
+                    _ if page["state"] != "running" => next_attempt(job),
+                    age => format!("{age} (lease expires {})", time_until(&job["leaseExpiresAt"])),
                 },
                 if start.len() < error.len() { format!("{start}…") } else { start },
             ]);
@@ -248,7 +262,7 @@ impl Message {
                     group_argument(&text_of(&group["consumerGroup"])).to_owned(),
                     text_of(&group["state"]).replace('_', " ") + &age.unwrap_or_default() + &replay.unwrap_or_default(),
                     count(&group["attempts"]),
-                    time_until(&group["nextAttemptAt"]),
+                    next_attempt(&group),
                     group["lastError"].as_str().unwrap_or_default().to_owned(),
                 ]);
             }

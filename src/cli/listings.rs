@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::client::Broker;
 use super::keys::text_of;
 use super::names;
-use super::output::{CliResult, Failure, Out, Table, count, duration, note};
+use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note};
 use super::values::seconds;
 use crate::broker::problems::group_argument;
 use crate::input::duration::DurationError;
@@ -77,6 +77,20 @@ impl Queues {
 /// Says how an operator has restricted the group, so that its lag is intended.
 fn restriction(group: &Value) -> Option<&'static str> {
     ["paused", "limited"].into_iter().find(|key| group[*key] == true)
+}
+
+/// Returns a sentence for each reason for which messages of a group wait as designed.
+pub fn wait_causes(group: &Value) -> Vec<String> {
+    let amount = |key: &str, noun: &str| group[key].as_u64().map(|number| counted(number, noun));
+    let causes = [
+        amount("fullPartitions", "partition")
+            .map(|full| format!("The limit per partition holds back messages in {full}.")),
+        amount("waitingJobs", "waiting job").map(|jobs| format!("Earlier jobs hold back {jobs}.")),
+        group["higherQueue"]
+            .as_str()
+            .map(|queue| format!("Messages wait for queue {queue}, which has a higher priority.")),
+    ];
+    causes.into_iter().flatten().collect()
 }
 
 /// Prints one row for each consumer group and queue.

@@ -74,9 +74,13 @@ The program gets these environment variables:
   REGENT_MESSAGE_TIME       when the message was stored
   REGENT_MESSAGE_ATTEMPT    the delivery attempt, from 1
   REGENT_MESSAGE_HEADERS    the headers, as a JSON object
+  REGENT_MESSAGE_DEAD_LETTERS_BEFORE
+                            for a message pushed with --wait-for-earlier, how many earlier messages
+                            of its partition are dead letters; otherwise 0
 
 Examples:
   regent consume orders --group billing --exec ./charge.py --concurrency 4
+  regent consume --namespace mail --group senders --exec ./send.py
   regent consume orders --group export --idle 2s --json > orders.jsonl";
 
 /// Commands from other brokers' tools and other likely guesses, each mapped to the equivalent Regent command.

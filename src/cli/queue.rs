@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::client::Broker;
 use super::confirm::{Confirm, DryRun};
-use super::listings::show_groups;
+use super::listings::{show_groups, wait_causes};
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
 use super::sqs::show_profile;
@@ -26,6 +26,8 @@ pub const EXAMPLES: &str = "\
 Examples:
   regent queue orders --create --set leaseTime=2m --set retryLimit=5
   regent queue orders --set retentionEnabled=true --set retentionSeconds=7d
+  regent queue hooks --set ordered=false --set maxConcurrencyPerPartition=3 --set maxRatePerPartition=30/min
+  regent queue mail.urgent --set namespace=mail --set priority=10
   regent queue orders --delete --dry-run";
 
 /// The options that make the broker delete messages.
@@ -184,8 +186,8 @@ impl Queue {
             options.insert(name.trim().to_owned(), options::typed(name.trim(), value.trim()));
         }
         for (name, value) in &mut options {
-            if let (Some(setting), Value::String(text)) = (setting(name), value) {
-                *text = String::from(setting.numeric(text));
+            if let (Some(setting), Some(text)) = (setting(name), value.as_str()) {
+                *value = options::translated(setting, text)?;
             }
         }
         Ok(options)
@@ -263,8 +265,9 @@ impl Queue {
             out.line("")?;
             show_groups(&groups, out)?;
             for group in &groups {
-                for advice in items(&group["consumers"]["advice"]) {
-                    out.line(format!("{}: {}", group_argument(&plain(&group["name"])), plain(&advice)))?;
+                let advice = items(&group["consumers"]["advice"]);
+                for text in wait_causes(group).into_iter().chain(advice.iter().map(plain)) {
+                    out.line(format!("{}: {text}", group_argument(&plain(&group["name"]))))?;
                 }
             }
             out.line("")?;

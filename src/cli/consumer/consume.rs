@@ -89,18 +89,16 @@ struct Session<'a> {
 
 impl Consume {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
-        let (target, queue) = (self.subscription.target()?, self.subscription.queue.as_str());
+        let (target, queue) = (self.subscription.target()?, self.subscription.queue.as_deref().unwrap_or_default());
         let program = self.exec.as_deref().map(|command| Program::new(command, queue, self.text, self.timeout));
         if let Some(program) = &program {
             program.check().await?;
         }
-        match names::find_queue(broker, queue).await {
-            // Fail fast at startup, where an unreachable broker usually means a wrong address.
-            Err(failure @ Failure::Unreachable(_)) => return Err(failure),
-            Ok(None) => {
-                note(&format!("{} Waiting for its first message.", names::queue_not_found(broker, queue).await))
-            }
-            _ => self.subscription.new_group(broker).await.iter().for_each(|created| note(created)),
+        // Fail fast at startup, where an unreachable broker usually means a wrong address.
+        match self.subscription.missing_queue(broker).await? {
+            Some(missing) if queue.is_empty() => note(&format!("{missing} Waiting for such a queue.")),
+            Some(missing) => note(&format!("{missing} Waiting for its first message.")),
+            None => self.subscription.new_group(broker).await.iter().for_each(|created| note(created)),
         }
         let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
         let session = Session {
@@ -157,9 +155,9 @@ impl Session<'_> {
     async fn explain_idle_workers(&self) -> Infallible {
         let Subscription { queue, group, .. } = &self.options.subscription;
         let name = group.as_deref().unwrap_or(QUEUE_MODE_GROUP);
-        if self.options.concurrency <= 1 {
+        let Some(queue) = queue.as_ref().filter(|_| self.options.concurrency > 1) else {
             return std::future::pending().await;
-        }
+        };
         let mut interval = POLL;
         loop {
             sleep(interval).await;

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query, with_raw};
 use super::names;
-use super::output::{CliResult, json_line, message_line};
+use super::output::{CliResult, Failure, json_line, message_line, shell_word};
 use super::values::{Position, instant, milliseconds, timestamp};
 use receipt::Receipt;
 
@@ -30,8 +30,14 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 struct Subscription {
     /// Queue to receive messages from
-    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    queue: String,
+    #[arg(required_unless_present_any = ["namespace", "task"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    queue: Option<String>,
+    /// Instead of naming a queue, receive from all queues with this namespace, those with the highest priority first
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["queue", "partition"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    namespace: Option<String>,
+    /// Like --namespace, for the queue option task. With both, a queue must match both
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["queue", "partition"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    task: Option<String>,
     /// Consumer group to receive the messages for. It is created if it does not exist [default: one group shared by
     /// all consumers that do not name one]
     #[arg(long, short, value_name = "NAME", value_parser = super::values::non_empty_group())]
@@ -58,16 +64,40 @@ impl Subscription {
         };
         let partition = self.partition.as_deref().map(|name| format!("/partition/{}", escaped(name)));
         let parameters = query(&[
+            ("namespace", self.namespace.as_deref()),
+            ("task", self.task.as_deref()),
             ("consumerGroup", self.group.as_deref()),
             ("subscriptionMode", Some(mode)),
             ("subscriptionFrom", from.as_deref()),
         ]);
-        Ok(format!("/api/v1/pop/queue/{}{}{parameters}", escaped(&self.queue), partition.unwrap_or_default()))
+        let queue = self.queue.as_deref().map(|name| format!("/queue/{}", escaped(name)));
+        Ok(format!("/api/v1/pop{}{}{parameters}", queue.unwrap_or_default(), partition.unwrap_or_default()))
+    }
+
+    /// Returns a message for the user if no queue matches. It fails only if the broker is unreachable, because a
+    /// consumer may lack the right to read queues.
+    async fn missing_queue(&self, broker: &Broker) -> CliResult<Option<String>> {
+        let missing = match &self.queue {
+            Some(queue) => match names::find_queue(broker, queue).await {
+                Ok(None) => Ok(Some(names::queue_not_found(broker, queue).await)),
+                other => other.map(|_| None),
+            },
+            None => self.unused_labels(broker).await,
+        };
+        missing.or_else(|failure| if matches!(failure, Failure::Unreachable(_)) { Err(failure) } else { Ok(None) })
+    }
+
+    async fn unused_labels(&self, broker: &Broker) -> CliResult<Option<String>> {
+        let labels = [("namespace", self.namespace.as_deref()), ("task", self.task.as_deref())];
+        let listed = broker.get(&format!("/api/v1/status/queues{}&limit=1", query(&labels))).await?;
+        let named: Vec<String> =
+            labels.into_iter().filter_map(|(label, name)| Some(format!("the {label} {}", shell_word(name?)))).collect();
+        Ok(listed["queues"][0].is_null().then(|| format!("No queue has {}.", named.join(" and "))))
     }
 
     /// Returns a notice for the user if the first pop will create the consumer group.
     async fn new_group(&self, broker: &Broker) -> Option<String> {
-        names::new_group(broker, self.group.as_deref()?, &self.queue).await
+        names::new_group(broker, self.group.as_deref()?, self.queue.as_deref()?).await
     }
 }
 
@@ -79,10 +109,14 @@ struct Message {
     partition_id: String,
     lease_id: String,
     consumer_group: String,
+    /// Only a pop by namespace or task names the queue.
+    queue: Option<String>,
     partition: String,
     created_at: String,
     delivery_attempt: u64,
     headers: Option<Value>,
+    /// Only a message that has waited for earlier ones has this count.
+    dead_letters_before: Option<u64>,
     /// The payload as raw JSON, because a `Value` would round numbers.
     data: Box<RawValue>,
 }
@@ -106,7 +140,20 @@ impl Message {
         if let Some(headers) = &self.headers {
             fields["headers"] = headers.clone();
         }
-        if is_json { json_line(&with_raw(&fields, "payload", &self.data)) } else { message_line(&fields, &self.data) }
+        let mut suffix = String::new();
+        if let Some(queue) = &self.queue {
+            fields["queue"] = queue.as_str().into();
+            suffix += &format!("  queue: {queue}");
+        }
+        if let Some(letters) = self.dead_letters_before {
+            fields["deadLettersBefore"] = letters.into();
+            suffix += &format!("  dead letters before: {letters}");
+        }
+        if is_json {
+            json_line(&with_raw(&fields, "payload", &self.data))
+        } else {
+            message_line(&fields, &self.data) + &suffix
+        }
     }
 }
 

@@ -7,7 +7,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
 use crate::cli::client::{Backoff, Broker};
-use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, note};
 use crate::cli::values::{duration, lease_seconds};
 
@@ -39,10 +38,8 @@ impl Pop {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let target = self.subscription.target()?;
         // Check that the queue exists first, because a pop would create it.
-        match names::find_queue(broker, &self.subscription.queue).await {
-            Ok(None) => return Err(Failure::Failed(names::queue_not_found(broker, &self.subscription.queue).await)),
-            Err(failure @ Failure::Unreachable(_)) => return Err(failure),
-            _ => {}
+        if let Some(missing) = self.subscription.missing_queue(broker).await? {
+            return Err(Failure::Failed(missing));
         }
         if let Some(created) = self.subscription.new_group(broker).await {
             note(&created);
@@ -50,7 +47,8 @@ impl Pop {
         let messages = self.wait_for_messages(broker, &target).await?;
         if messages.is_empty() {
             note(
-                "No messages are available. The group has none left, or they are leased, delayed, paused or over a limit.",
+                "No messages are available. The group has none left, or they are leased, delayed, paused, over a limit \
+                 or waiting for earlier ones.",
             );
             return Ok(());
         }

@@ -31,6 +31,7 @@ const STDERR_TAIL_BYTES: usize = 1024;
 #[derive(Debug)]
 pub struct Program<'a> {
     command: &'a str,
+    /// The queue of a message that does not name its own.
     queue: &'a str,
     /// Whether a payload that is a JSON string is passed without its quotes and escapes.
     is_text: bool,
@@ -91,12 +92,13 @@ impl<'a> Program<'a> {
     pub async fn run(&self, message: &Message, deadline: watch::Receiver<Deadline>) -> CliResult<Ended> {
         let headers = message.headers.as_ref().map_or_else(|| "{}".to_owned(), ToString::to_string);
         let (supervisor, stderr) = Supervisor::spawn(&[
-            ("REGENT_MESSAGE_QUEUE", self.queue),
+            ("REGENT_MESSAGE_QUEUE", message.queue.as_deref().unwrap_or(self.queue)),
             ("REGENT_MESSAGE_PARTITION", &message.partition),
             ("REGENT_MESSAGE_ID", &message.transaction_id),
             ("REGENT_MESSAGE_TIME", &message.created_at),
             ("REGENT_MESSAGE_ATTEMPT", &message.delivery_attempt.to_string()),
             ("REGENT_MESSAGE_HEADERS", &headers),
+            ("REGENT_MESSAGE_DEAD_LETTERS_BEFORE", &message.dead_letters_before.unwrap_or(0).to_string()),
         ])
         .map_err(|error| cannot_run(&error.to_string()))?;
         let json = message.data.get();

@@ -39,6 +39,10 @@ pub struct Envelope {
     /// Deliver the messages after this delay, such as 90s, 15m, 1h or 2d. Until then, `regent timers` lists them
     #[arg(long, value_name = "TIME", value_parser = duration)]
     delay: Option<Duration>,
+    /// Deliver each message only after its consumer group has finished all earlier messages of the partition. This sets
+    /// the header queen-wait, and is needed only on a queue with ordered=false
+    #[arg(long)]
+    wait_for_earlier: bool,
 }
 
 impl Envelope {
@@ -68,6 +72,9 @@ impl Envelope {
         }
         if !self.headers.is_empty() {
             item["headers"] = self.headers.iter().cloned().collect();
+        }
+        if self.wait_for_earlier {
+            item["headers"]["queen-wait"] = "earlier".into();
         }
         if let Some(delay) = self.delay {
             item["delayMs"] = milliseconds(delay).into();

@@ -70,6 +70,14 @@ pub fn typed(name: &str, text: &str) -> Value {
     }
 }
 
+/// Translates the forms that only the commands and the console know, such as "forever" or `30/min`.
+pub fn translated(setting: &Setting, text: &str) -> CliResult<Value> {
+    if setting.kind != Kind::Rate {
+        return Ok(setting.numeric(text).into());
+    }
+    setting.parse(text).map_err(|why| Failure::Failed(format!("{}={text} is invalid. {why}", setting.key)))
+}
+
 fn request(options: Value) -> CliResult<ConfigureRequest> {
     let body = [("queue", "".into()), ("mode", "merge".into()), ("options", options)];
     ConfigureRequest::parse(body.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::frame::Visitor;
 use super::text::{bytes, count, counted, duration, link};
-use crate::broker::catalog::options::conflicts::{deletion_ages, early_expiry, idle_backoff};
+use crate::broker::catalog::options::conflicts::{deletion_ages, early_expiry, idle_backoff, idle_priority};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::QueueOptions;
 use crate::input::duration::{self as durations, Unit};
@@ -18,6 +18,10 @@ pub enum Kind {
     Text,
     Switch,
     Factor,
+    /// A whole number that may be negative.
+    Integer,
+    /// A number per second that may be a fraction, where 0 means no limit.
+    Rate,
     /// A number of bytes, where 0 means no limit.
     Size,
     /// A whole number. The string, such as "unlimited", is displayed in place of the value 0.
@@ -54,6 +58,7 @@ const fn milliseconds(zero: &'static str) -> Kind {
     Kind::Time(Unit::Milliseconds, zero)
 }
 
+const INVALID_RATE: &str = "Enter a number per second, such as 0.5, or a rate such as 30/min or 100/h.";
 const NO_EFFECT: &str = "Stored for compatibility. It has no effect.";
 
 /// All queue options, grouped under the headings of the options form.
@@ -74,10 +79,16 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
             "How many partitions each consumer group can lease at a time, or how many messages if the queue is not ordered."),
         setting("maxMessagesPerSecond", "Maximum messages per second", Kind::Count("unlimited"), |o| o.max_messages_per_second.into(),
             "How many messages each consumer group receives per second, over all brokers."),
+        setting("maxConcurrencyPerPartition", "Maximum concurrency per partition", Kind::Count("unlimited"), |o| o.max_concurrency_per_partition.into(),
+            "How many messages of one partition, such as one customer, each consumer group can lease at a time, up to 100. The queue must not be ordered."),
+        setting("maxRatePerPartition", "Maximum rate per partition", Kind::Rate, |o| o.max_rate_per_partition.0.into(),
+            "How many messages of one partition each consumer group receives per second. A fraction is allowed: 0.5 or 30/min is one message in two seconds. The queue must not be ordered."),
         setting("namespace", "Namespace", Kind::Text, |o| o.namespace.as_str().into(),
             "A label for grouping queues. A consumer can pop from all queues in a namespace with one request."),
         setting("task", "Task", Kind::Text, |o| o.task.as_str().into(),
             "A label for grouping queues, independent of the namespace. A consumer can pop from all queues with the same task label in one request."),
+        setting("priority", "Priority", Kind::Integer, |o| o.priority.into(),
+            "A pop by namespace or task serves the queues with the highest priority first. After ten such pops, one serves the queue that has waited longest."),
     ]),
     ("Retries and dead letters", &[
         setting("retryLimit", "Retry limit", Kind::Count("no retries"), |o| o.retry_limit.into(),
@@ -122,7 +133,6 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
             "New payloads are encrypted before they are stored. Pushes fail if the broker has no encryption key."),
     ]),
     ("Options without effect", &[
-        setting("priority", "Priority", Kind::Count(""), |o| o.priority.into(), NO_EFFECT),
         setting("ttl", "Time to live", seconds(""), |o| o.ttl.into(), NO_EFFECT),
         setting("maxSize", "Maximum size", Kind::Count(""), |o| o.max_size.into(), NO_EFFECT),
     ]),
@@ -154,6 +164,7 @@ impl Setting {
             }
             (Kind::Switch, _) => if value == true { "on" } else { "off" }.to_owned(),
             (Kind::Factor, _) => value.as_f64().unwrap_or(1.0).to_string(),
+            (Kind::Rate, _) => value.as_f64().unwrap_or(0.0).to_string(),
             // Strip line breaks as a browser does in a text input, so that an untouched field does not look edited.
             (Kind::Text, _) => value.as_str().unwrap_or_default().replace(['\r', '\n'], "").trim().to_owned(),
             _ => value.to_string(),
@@ -168,7 +179,7 @@ impl Setting {
             // Synonyms depend on the option, because a retryLimit of 0 is the opposite of "unlimited".
             Kind::Time(_, "forever" | "unlimited") if is("forever") || is("unlimited") => "0",
             Kind::Count("no retries") | Kind::Time(_, "none" | "off") if is("none") || is("off") => "0",
-            Kind::Size if is("unlimited") => "0",
+            Kind::Size | Kind::Rate if is("unlimited") => "0",
             Kind::Factor => text.trim_start_matches(['×', ' ']),
             _ => text,
         }
@@ -181,6 +192,10 @@ impl Setting {
             _ if text.is_empty() => return Ok(Value::Null),
             Kind::Text | Kind::Switch | Kind::Factor => return Ok(text.into()),
             Kind::Size => return size::parse(text).map(Value::from).map_err(|error| format!("Invalid size: {error}.")),
+            Kind::Rate => return parse_rate(text).map(Value::from).ok_or_else(|| INVALID_RATE.to_owned()),
+            Kind::Integer => {
+                return text.parse::<i32>().map(Value::from).map_err(|_| "Enter a whole number.".to_owned());
+            }
             Kind::Count(_) => text.parse().map_err(|_| "Enter a whole number, 0 or more.".to_owned())?,
             Kind::Time(unit, _) => {
                 durations::count(text, unit).map_err(|error| format!("Invalid duration: {error}."))?
@@ -204,10 +219,25 @@ impl Setting {
             (Kind::Time(Unit::Seconds, _), Some(number)) => duration(number as f64),
             (Kind::Time(..), Some(number @ ..10_000)) => format!("{} ms", count(number)),
             (Kind::Time(..), Some(number)) => duration(number as f64 / 1_000.0),
+            (Kind::Rate, _) if (self.get)(options) == 0.0 => "unlimited".to_owned(),
+            (Kind::Rate, _) => format!("{}/s", self.typed(options)),
             (Kind::Factor, _) => format!("× {}", self.typed(options)),
             _ => Some(self.typed(options)).filter(|text| !text.is_empty()).unwrap_or_else(|| "none".to_owned()),
         }
     }
+}
+
+/// Parses a number per second, or a number per unit of time such as `30/min`.
+fn parse_rate(text: &str) -> Option<f64> {
+    let (number, unit) = text.split_once('/').unwrap_or((text, "s"));
+    let seconds = match unit.trim() {
+        "s" => 1.0,
+        "m" | "min" => 60.0,
+        "h" => 3_600.0,
+        "d" => 86_400.0,
+        _ => return None,
+    };
+    Some(number.trim().parse::<f64>().ok()? / seconds).filter(|rate| rate.is_finite() && *rate >= 0.0)
 }
 
 /// Returns a sentence for each option that is defeated by another one.
@@ -220,6 +250,7 @@ pub fn warnings(options: &QueueOptions) -> Vec<String> {
         warnings.push("Without retention, a queue at maxStoredBytes stays full even after it is consumed.".to_owned());
     }
     warnings.extend(idle_backoff(options).map(|warning| format!("{warning}.")));
+    warnings.extend(idle_priority(options).map(|warning| format!("{warning}.")));
     warnings
 }
 

@@ -64,7 +64,17 @@ impl Editor {
             });
             changes.extend(self.errors.check(setting.key, change).unwrap_or_default());
         }
-        merge(changes).map_err(|error| ApiError::BadRequest(error.to_string()))
+        let request = merge(changes).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+        // A value can be valid alone and conflict with another option. The error begins with the option's name.
+        if self.errors.is_empty()
+            && let Err(error) = request.apply(self.queue.as_ref().map(|queue| queue.options.clone()))
+        {
+            let text = format!("{error}.");
+            let setting = settings().find(|setting| text.split(' ').next() == Some(setting.key));
+            let setting = setting.ok_or_else(|| ApiError::BadRequest(error.to_string()))?;
+            self.errors.check::<()>(setting.key, Err(text));
+        }
+        Ok(request)
     }
 
     fn field(&self, setting: &Setting, before: &Query) -> Markup {
@@ -77,6 +87,9 @@ impl Editor {
             && !zero.is_empty()
         {
             about += &format!(" 0 means {zero}.");
+        }
+        if setting.kind == Kind::Rate {
+            about += " 0 means unlimited.";
         }
         let control = match setting.kind {
             Kind::Switch => Control::Choice(&[("on", "On"), ("off", "Off")]),

@@ -9,6 +9,7 @@ mod options;
 mod reports;
 mod storage;
 mod tenants;
+mod waits;
 #[cfg(target_os = "linux")]
 mod workers;
 mod wraparound;

@@ -63,7 +63,7 @@ async fn options_are_shown_with_units_unless_they_have_no_effect() {
     for row in ["leaseTime 5 min", "retryDelay 500 ms", "maxDeliveries unlimited", "retentionSeconds forever"] {
         assert!(said.contains(row), "{row}: {said}");
     }
-    assert!(!["priority", "ttl", "maxSize"].iter().any(|name| said.contains(name)), "{said}");
+    assert!(!["ttl", "maxSize"].iter().any(|name| said.contains(name)), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,7 +71,8 @@ async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
     let broker = TestBroker::start().await;
     let odd = json!({"retryDelay": 1500, "retryDelayMax": 10_500, "retryBackoff": 1.5, "leaseTime": 3661, "task": "t",
                      "maxConcurrency": 2000, "maxStoredBytes": 100_000_000, "retentionSeconds": 90_001,
-                     "retryLimit": 0, "dedupWindowSeconds": 0});
+                     "retryLimit": 0, "dedupWindowSeconds": 0, "priority": -5, "ordered": false,
+                     "maxConcurrencyPerPartition": 3, "maxRatePerPartition": 0.000_125});
     let help = says(&broker, 0, &["queue", "--help"]).await;
     for options in [odd, json!({})] {
         broker.configure("q", options).await;
