@@ -134,6 +134,7 @@ pub const CPU_MODES: &[&str] = &["user", "system"];
 pub const PROBLEM_KINDS: &[&str] = &[
     "group_lagging",
     "group_paused",
+    "backlog_expiring",
     "stuck_messages",
     "slots_held",
     "long_job",

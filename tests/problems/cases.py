@@ -32,6 +32,16 @@ def workers_down(queue):
     queue.drain()
 
 
+def limited_backlog(queue):
+    queue.configure(ordered=False, leaseTime=3600, maxConcurrencyPerPartition=1, maxWaitTimeSeconds=36_000)
+    queue.push(2)
+    held = queue.pop()
+    queue.age(30_000)
+    yield
+    queue.ack(held)
+    queue.drain()
+
+
 def forgotten_pause(queue):
     fall_behind(queue)
     queue.regent("group", "g", "--queue", queue.name, "--pause").check_returncode()
@@ -278,6 +288,7 @@ def errors_of_the_outage(queue):
 ROUNDS = [
     [
         (workers_down, "group_lagging", "critical"),
+        (limited_backlog, "backlog_expiring", "warning"),
         (forgotten_pause, "group_paused", "warning"),
         (sqs_backoff, "slots_held", "warning"),
         (one_partition, "idle_consumers", "warning"),

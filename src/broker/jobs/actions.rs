@@ -25,6 +25,7 @@ const LETTER_BYTES_MAX: usize = 256 << 10;
 /// A request starts no further transaction after this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const DISK_FULL: &str = "the database's disk is too full for dead letters; delete messages or free disk space";
+const WAITS: &str = "the job waits for earlier jobs of its partition; finish or dead-letter those first";
 const DEFAULT_REASON: &str = "Dead-lettered by an operator";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,12 +113,14 @@ impl Jobs {
                 // Due jobs need no write, so a request that is repeated after a timeout gets further.
                 if row.is_due {
                     report.add(JobOutcome::Done)
+                } else if row.state == JobState::Waiting {
+                    report.skip(WAITS)
                 } else {
                     changes.push((row, None))
                 }
                 continue;
             }
-            let Job { row, last_error } = self.job(queue.qualified_name(), row);
+            let Job { row, last_error, .. } = self.job(queue.qualified_name(), row);
             let reason = last_error.as_deref().unwrap_or(DEFAULT_REASON);
             let Some(source) = self.segment_of(&row, &mut segment).await? else {
                 report.add(JobOutcome::Gone);

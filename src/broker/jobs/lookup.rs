@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 
-use super::{Job, JobFilter, JobRange, Jobs};
+use super::{Job, JobFilter, JobRange, Jobs, WaitCause};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail};
@@ -19,7 +19,7 @@ const TIMER_PAGE_ROWS: i64 = 50_000;
 
 #[derive(Debug)]
 pub enum GroupState {
-    NotDelivered,
+    NotDelivered(Option<WaitCause>),
     Unfinished(Box<Job>),
     /// The group has moved past the message, and has no dead letter of it.
     Completed,
@@ -79,7 +79,9 @@ impl Jobs {
         let (partition, offset) = (Some(message.place.partition_name.as_str()), Some(message.offset.0));
         let range = JobRange { group: None, ..JobFilter { group: "", state: None, partition, offset }.range(queue) };
         let rows = self.store.group_jobs(&range, GROUPS_MAX).await?;
-        Ok(rows.into_iter().map(|row| self.job(queue.qualified_name(), row)).collect())
+        let mut jobs: Vec<Job> = rows.into_iter().map(|row| self.job(queue.qualified_name(), row)).collect();
+        self.explain(jobs.iter_mut().collect()).await?;
+        Ok(jobs)
     }
 
     /// Returns the state of the message in each group for which it is meant.
@@ -94,18 +96,19 @@ impl Jobs {
         if message.offset == Offset::NONE {
             return Ok(states);
         }
+        let mut waits = self.waits_of(queue, message).await?;
         for cursor in message.cursors.iter() {
             if only.as_deref().is_none_or(|only| only == cursor.group) {
                 let is_past = cursor.has_finished(message.offset);
                 states.insert(
                     cursor.group.clone(),
-                    if is_past { GroupState::Completed } else { GroupState::NotDelivered },
+                    if is_past { GroupState::Completed } else { GroupState::NotDelivered(waits.remove(&cursor.group)) },
                 );
             }
         }
         for failure in self.store.group_failures(message.place.partition, message.offset).await? {
             // After a seek, the group receives the message again despite its dead letter.
-            if !matches!(states.get(&failure.group_name), Some(GroupState::NotDelivered)) {
+            if !matches!(states.get(&failure.group_name), Some(GroupState::NotDelivered(_))) {
                 states.insert(failure.group_name.clone(), GroupState::DeadLetter(failure));
             }
         }

@@ -1,11 +1,12 @@
-//! Shows an operator the *jobs* of a consumer group: the messages that are running or wait for a retry. `actions.rs`
-//! retries and dead-letters them, `search.rs` finds them across queues, and `lookup.rs` and `replays.rs` tell the state
-//! of one message in every group.
+//! Shows an operator the *jobs* of a consumer group: the messages that are running or wait for a retry or for
+//! earlier jobs. `actions.rs` retries and dead-letters them, `search.rs` finds them across queues, `lookup.rs` and
+//! `replays.rs` tell the state of one message in every group, and `waits.rs` tells why it waits.
 
 pub mod actions;
 pub mod lookup;
 mod replays;
 pub mod search;
+mod waits;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use crate::ids::{PartitionId, QueueName, uuid_time_ms};
 use crate::store::Store;
 pub use crate::store::admin::jobs::{JobRange, JobRow, JobState};
 use crate::store::dead_letters::LetterSource;
+pub use crate::store::inspect::waits::WaitCause;
 
 /// The memory for one listed job with the longest names and error, and for its part of the response.
 const LISTED_BYTES: usize = 16 << 10;
@@ -44,7 +46,7 @@ pub struct Jobs {
 #[derive(Clone, Copy, Debug)]
 pub struct JobFilter<'a> {
     pub group: &'a str,
-    /// Without a state, running and retrying jobs are selected, or with `offset` any delivered message.
+    /// Without a state, running, retrying and waiting jobs are selected, or with `offset` any delivered message.
     pub state: Option<JobState>,
     pub partition: Option<&'a str>,
     /// Selects one message of `partition`.
@@ -55,8 +57,8 @@ impl JobFilter<'_> {
     pub fn range(&self, queue: &Queue) -> JobRange {
         let states = match (self.state, self.offset) {
             (Some(state), _) => vec![state],
-            (None, None) => vec![JobState::Running, JobState::Retrying],
-            (None, Some(_)) => vec![JobState::Running, JobState::Retrying, JobState::Pending],
+            (None, None) => vec![JobState::Running, JobState::Retrying, JobState::Waiting],
+            (None, Some(_)) => vec![JobState::Running, JobState::Retrying, JobState::Waiting, JobState::Pending],
         };
         let from = (self.partition.unwrap_or_default().to_owned(), self.offset.unwrap_or(0));
         let to = self.partition.map(|_| self.offset.unwrap_or(i64::MAX));
@@ -68,6 +70,7 @@ impl JobFilter<'_> {
 pub struct Job {
     pub row: JobRow,
     pub last_error: Option<String>,
+    pub waits_for: Option<WaitCause>,
 }
 
 impl Job {
@@ -81,9 +84,12 @@ impl Job {
         self.row.due_at.filter(|_| self.row.state == JobState::Running)
     }
 
-    /// When a job that is not running can be delivered again. It is the current time if the job is due.
+    /// When a job that neither runs nor waits for others can be delivered again. It is the current time if the job is due.
     pub fn next_attempt_at(&self) -> Option<DateTime<Utc>> {
-        self.row.due_at.max(Some(Utc::now())).filter(|_| self.row.state != JobState::Running)
+        self.row
+            .due_at
+            .max(Some(Utc::now()))
+            .filter(|_| matches!(self.row.state, JobState::Retrying | JobState::Pending))
     }
 }
 
@@ -134,13 +140,16 @@ impl Jobs {
                 jobs.push((id, self.job(queue.qualified_name(), row)));
             }
         }
+        drop(segment);
+        self.explain(jobs.iter_mut().map(|(_, job)| job).collect()).await?;
         Ok((JobPage { jobs, total, next }, held))
     }
 
     fn job(&self, queue: QueueName<&str>, row: JobRow) -> Job {
         let stored = row.last_error();
         let last_error = stored.and_then(|error| last_errors::text_of(&self.encryption, queue, &error));
-        Job { row, last_error }
+        let waits_for = (row.state == JobState::Waiting).then_some(WaitCause::EarlierJobs);
+        Job { row, last_error, waits_for }
     }
 
     /// Returns the segment that holds a job's message, or `None` if retention has deleted it.

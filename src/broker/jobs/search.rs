@@ -97,6 +97,12 @@ impl Jobs {
                 found.push(FoundJob { queue, partition, id, preview, created_at, error, detail });
             }
         }
+        drop(segment);
+        let jobs = found.iter_mut().filter_map(|found| match &mut found.detail {
+            JobDetail::Unfinished(job) => Some(job),
+            JobDetail::Delayed(_) | JobDetail::Dead(_) => None,
+        });
+        self.explain(jobs.collect()).await?;
         Ok(Scanned { found, next: scanned.next })
     }
 

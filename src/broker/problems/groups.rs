@@ -16,6 +16,7 @@ const IDLE_SECONDS: i64 = 10;
 const LONG_JOB_SECONDS: i64 = 3_600;
 /// A shorter delay of retention is normal for a working group.
 const RETENTION_DELAY_SECONDS: f64 = 2.0;
+pub(super) const EXPIRING: &str = "has a backlog that is about to expire";
 
 impl GroupTotals {
     /// The group's problems, causes before their effects.
@@ -41,11 +42,22 @@ impl GroupTotals {
                 [behind, self.idle_consumers(), self.large_batches(), self.held_retention()].into_iter().flatten(),
             );
         }
+        problems.extend(self.expiring_backlog());
         problems
     }
 
     /// Whether the group works off a backlog under a limit. Without consumers, the limit does not explain the backlog.
     pub fn is_limited(&self) -> bool {
+        self.is_group_limited() || self.is_partition_limited()
+    }
+
+    /// Whether the whole old backlog is in partitions that work at their own limit, which explains no wait in the others.
+    fn is_partition_limited(&self) -> bool {
+        let is_excused = self.overdue() < self.lag_seconds - i64::from(self.delay_seconds);
+        self.limits_partitions && (self.full_partitions > 0 || is_excused) && self.overdue() < BEHIND_SECONDS
+    }
+
+    fn is_group_limited(&self) -> bool {
         let has_consumers = self.leases > 0 || self.consumers.waiting > 0 || self.has_used_limit;
         let has_limit = self.max_concurrency > 0 || self.max_messages_per_second > 0;
         has_limit && self.lag > 0 && has_consumers && !self.stands_still()
@@ -83,7 +95,8 @@ impl GroupTotals {
     /// no worker or slot has become free.
     fn is_held_by_job(&self, pops_are_paused: bool) -> bool {
         let keeps_order = self.is_ordered || self.is_sqs && self.consumers.waiting > 0 && !self.is_limited();
-        let has_no_capacity = self.quiet() >= BEHIND_SECONDS && (self.consumers.waiting == 0 || self.is_limited());
+        let has_no_worker = self.consumers.waiting == 0 && self.higher_queue.is_none();
+        let has_no_capacity = self.quiet() >= BEHIND_SECONDS && (has_no_worker || self.is_limited());
         let job = self.oldest_job.as_ref().filter(|job| job.seconds.min(self.overdue()) >= BEHIND_SECONDS);
         !pops_are_paused && !self.is_paused && job.is_some_and(|job| job.has_backlog && keeps_order || has_no_capacity)
     }
@@ -96,7 +109,14 @@ impl GroupTotals {
 
     /// Seconds for which the oldest deliverable message has waited, not counting the queue's delivery delay.
     fn overdue(&self) -> i64 {
-        if self.lag > 0 { self.waiting_seconds - i64::from(self.delay_seconds) } else { 0 }
+        // Waiting consumers take whatever the limits per partition allow, so a free slot has only just become free.
+        let is_served = self.consumers.waiting > 0 && !self.is_paused && !self.is_group_paused;
+        if self.lag == 0 || self.limits_partitions && self.max_concurrency == 0 && is_served {
+            return 0;
+        }
+        // Nothing records when a message's wait for earlier ones ended, but any consumer would have taken it since.
+        let released_seconds = if self.is_unattended() { self.released_seconds } else { 0 };
+        self.waiting_seconds.max(released_seconds) - i64::from(self.delay_seconds)
     }
 
     /// This is never before the group was created, even if its backlog is older.
@@ -115,6 +135,7 @@ impl GroupTotals {
             return None;
         }
         let check_handlers = self.with_oldest_job("Check whether the handlers are slow or failing, or add consumers.");
+        let higher_queue = self.higher_queue.as_ref().filter(|_| !pops_are_paused);
         let (cause, remedy) = if pops_are_paused {
             ("Pop maintenance is on, so the group receives no messages.".to_owned(), "Turn pop maintenance off.")
         } else if self.is_paused {
@@ -123,18 +144,39 @@ impl GroupTotals {
         {
             let cause = format!("A retry delay is holding back {}.", counted(self.retrying, "partition"));
             (cause, "Fix the cause of the failures, and retry the messages from the group's page.")
+        } else if let Some(higher) = higher_queue {
+            let cause = format!("Its consumers are busy with queue {higher}, which has a higher priority.");
+            (cause, "If these messages cannot wait, add consumers, or give this queue consumers of its own.")
         } else if self.is_unattended() {
             ("No consumer is waiting or holds a lease.".to_owned(), "Check that its consumers are running.")
         } else {
             let cause = format!("Its consumers now hold {}.", counted(self.leases, "lease"));
             (cause, check_handlers.as_str())
         };
-        let is_critical = self.has_consumed && self.overdue() >= FAR_BEHIND_SECONDS;
+        let is_critical = self.has_consumed && higher_queue.is_none() && self.overdue() >= FAR_BEHIND_SECONDS;
         let age = if self.overdue() >= FAR_BEHIND_SECONDS { "five minutes" } else { "a minute" };
         let found =
             format!("The group is more than {age} behind, with {}. {cause}", counted(self.lag, "pending message"));
         let problem = self.problem(Kind::GroupLagging, if is_critical { "is far behind" } else { "is lagging" });
         Some(Problem { is_critical, since: Some(self.overdue_since()), ..problem.explained(found, remedy) })
+    }
+
+    /// A wait by design is no problem until it puts messages at risk.
+    fn expiring_backlog(&self) -> Option<Problem> {
+        let problem = || self.problem(Kind::BacklogExpiring, EXPIRING);
+        let backlog = if self.is_limited() {
+            problem().expiring(self.expiry, self.lag_seconds, "a limit", "Raise the limit, or push less.")
+        } else {
+            self.higher_queue.as_ref().and_then(|higher| {
+                let cause = format!("the higher priority of queue {higher}");
+                problem().expiring(self.expiry, self.lag_seconds, &cause, "Add consumers.")
+            })
+        };
+        if backlog.is_some() || self.waiting_jobs == 0 {
+            return backlog;
+        }
+        let remedy = "Retry or dead-letter the earlier jobs from the group's page.";
+        problem().expiring(self.expiry, self.waiting_job_seconds, "earlier jobs", remedy)
     }
 
     fn forgotten_pause(&self) -> Option<Problem> {
@@ -241,7 +283,7 @@ impl GroupTotals {
     /// Set if this group has not finished messages that are old enough for deletion, while another group is ahead.
     fn held_retention(&self) -> Option<Problem> {
         let due = self.completed_seconds?.max(self.delay_seconds.into());
-        let is_unused = self.leases == 0 && self.consumers.waiting == 0;
+        let is_unused = self.leases == 0 && self.consumers.waiting == 0 && !self.is_partition_limited();
         let is_late = self.lag_seconds as f64 > due + RETENTION_DELAY_SECONDS;
         (self.is_behind_others && is_late && (is_unused || self.overdue() >= BEHIND_SECONDS)).then(|| {
             let found = format!(

@@ -7,6 +7,7 @@ use crate::ids::{QUEUE_MODE_GROUP, TenantId};
 use crate::input::shell_word;
 use crate::store::inspect::groups::TEST_GROUP;
 use crate::store::problems::Problem;
+use crate::store::problems::checks::Expiry;
 
 pub const DEFAULT_GROUP_LABEL: &str = "(default group)";
 
@@ -16,6 +17,7 @@ pub const DEFAULT_GROUP_LABEL: &str = "(default group)";
 pub enum Kind {
     GroupLagging,
     GroupPaused,
+    BacklogExpiring,
     StuckMessages,
     SlotsHeld,
     LongJob,
@@ -79,6 +81,17 @@ impl Problem {
 
     pub(super) fn pending(self, messages: i64) -> Problem {
         self.sized(messages, if messages == 1 { "message pending" } else { "messages pending" })
+    }
+
+    /// Explains that messages of this age will soon be deleted, or returns `None` if they have used less than 80% of
+    /// their time. `cause` says what they wait for, and `remedy` how to shorten that wait.
+    pub(super) fn expiring(self, expiry: Expiry, age_seconds: i64, cause: &str, remedy: &str) -> Option<Problem> {
+        let seconds = expiry.seconds.filter(|seconds| age_seconds as f64 >= 0.8 * seconds)? as i64;
+        let option = if expiry.is_max_wait { "maxWaitTimeSeconds" } else { "retentionSeconds" };
+        let found =
+            format!("Messages that wait for {cause} will soon be deleted unread, because {option} is {seconds}.");
+        let problem = self.explained(found, format!("{remedy} To keep messages for longer, run:"));
+        Some(problem.with_queue_command(&format!("--set {option}={}s", (seconds * 2).clamp(60, i32::MAX.into()))))
     }
 
     /// Ends the remedy with a `regent queue` command for the problem's queue.

@@ -1,6 +1,6 @@
 //! The problems of queues that can be found without reading cursors.
 
-use super::groups::FAR_BEHIND_SECONDS;
+use super::groups::{EXPIRING, FAR_BEHIND_SECONDS};
 use super::kind::{Kind, counted};
 use crate::broker::error::BrokerResult;
 use crate::broker::statistics::consumers::LATE_ACK_REMEDY;
@@ -33,7 +33,12 @@ pub(super) fn of_backlog(queue: &Backlog) -> Option<Problem> {
 }
 
 fn old_backlog(queue: &Backlog) -> Option<Problem> {
-    let is_old = (queue.at - queue.deliverable_at?).num_seconds() >= FAR_BEHIND_SECONDS;
+    let age_seconds = (queue.at - queue.deliverable_at?).num_seconds();
+    if queue.is_limited {
+        let problem = Kind::BacklogExpiring.of_queue(queue.tenant, &queue.name, EXPIRING).pending(queue.pending);
+        return problem.expiring(queue.expiry, age_seconds, "a limit", "Raise the limit, or push less.");
+    }
+    let is_old = age_seconds >= FAR_BEHIND_SECONDS;
     (is_old && (queue.is_too_large || !queue.has_groups) && !queue.is_paused).then(|| {
         let problem = if queue.has_groups {
             Kind::GroupLagging.of_queue(queue.tenant, &queue.name, "has an old backlog").explained(

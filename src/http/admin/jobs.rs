@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::broker::jobs::actions::{ActionReport, JobAction};
 use crate::broker::jobs::lookup::GroupState;
 use crate::broker::jobs::search::{JobDetail, JobKind, JobSearch, SCANNED_ROWS_MAX, ScanPosition};
-use crate::broker::jobs::{Job, JobFilter, JobState};
+use crate::broker::jobs::{Job, JobFilter, JobState, WaitCause};
 use crate::http::error::{ApiError, ApiResult, envelope};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
@@ -22,10 +22,10 @@ use crate::http::state::AppState;
 use crate::ids::DEFAULT_PARTITION;
 
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/consumer-groups/{group}/jobs" ReadOnly Tenant "List a group's running and retrying messages in all queues" => list_in_queues)
+    route!(get "/api/v1/consumer-groups/{group}/jobs" ReadOnly Tenant "List a group's running, retrying and waiting messages in all queues" => list_in_queues)
         .query(&[&[PARTITION, Parameter::new("after", Kind::Text, "Only queues whose names sort after this one")]])
         .returns(QueueJobList::SCHEMA),
-    route!(get "/api/v1/consumer-groups/{group}/queues/{queue}/jobs" ReadOnly Tenant "List the messages that are running or wait for a retry" => list)
+    route!(get "/api/v1/consumer-groups/{group}/queues/{queue}/jobs" ReadOnly Tenant "List the messages that are running, or wait for a retry or for earlier jobs" => list)
         .query(&[LISTING])
         .returns(GroupJobList::SCHEMA)
         .responses(&[ABSENT]),
@@ -51,7 +51,7 @@ const LIMIT_DEFAULT: i64 = 100;
 const LIMIT_MAX: i64 = 500;
 const PARTITION: Parameter = Parameter::new("partition", Kind::Text, "Only jobs of the partition with this name");
 const LISTING: &[Parameter] = &[
-    Parameter::new("state", Kind::OneOf(&["running", "retrying"]), "Only jobs in this state"),
+    Parameter::new("state", Kind::OneOf(&["running", "retrying", "waiting"]), "Only jobs in this state"),
     PARTITION,
     Parameter::new("limit", Kind::Count, "Page size; default 100, at most 500"),
     Parameter::new("from", Kind::Text, "The field `next` of the previous page"),
@@ -75,7 +75,7 @@ models! {
         offset: Option<i64>,
         #[serde(default)]
         all: bool,
-        /// Only jobs that are `running` or `retrying`. With `all`, the default is `retrying`.
+        /// Only jobs that are `running`, `retrying` or `waiting`. With `all`, the default is `retrying`.
         #[serde(default)]
         state: Option<String>,
         /// Only count the selected jobs.
@@ -89,7 +89,7 @@ models! {
 
     /// How far a consumer group has got with a message.
     struct DeliveryProgress<'a> {
-        state: &'a str = Schema::Words(&["pending", "running", "retrying", "completed", "dead_letter"]),
+        state: &'a str = Schema::Words(&["pending", "running", "retrying", "waiting", "completed", "dead_letter"]),
         /// Deliveries so far. Null once the message is finished.
         attempts: Option<i32>,
         /// Failures that have counted against `retryLimit`. Null once the message is completed.
@@ -101,9 +101,15 @@ models! {
         lease_expires_at: Option<Time>,
         /// The current time if the message is due.
         next_attempt_at: Option<Time>,
+        /// Present if the message waits for earlier jobs, for its partition's limit, or for a queue with a higher priority.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        waits_for: Option<&'a str> = Schema::Words(&["earlier_jobs", "partition_limit", "higher_priority"]),
+        /// With `higher_priority`, the name of that queue.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        higher_queue: Option<&'a str>,
     }
 
-    /// A message that is running or waits for a retry.
+    /// A message that is running, or waits for a retry or for earlier jobs.
     struct GroupJob<'a> {
         queue: &'a str,
         partition: &'a str,
@@ -168,6 +174,13 @@ models! {
     }
 }
 
+fn higher_queue(cause: Option<&WaitCause>) -> Option<&str> {
+    match cause? {
+        WaitCause::HigherPriority(queue) => Some(queue),
+        WaitCause::EarlierJobs | WaitCause::PartitionLimit => None,
+    }
+}
+
 fn progress_of(job: &Job) -> DeliveryProgress<'_> {
     DeliveryProgress {
         state: job.row.state.into_str(),
@@ -177,6 +190,8 @@ fn progress_of(job: &Job) -> DeliveryProgress<'_> {
         delivered_at: job.delivered_at().map(Time::millis),
         lease_expires_at: job.lease_expires_at().map(Time::millis),
         next_attempt_at: job.next_attempt_at().map(Time::millis),
+        waits_for: job.waits_for.as_ref().map(<&str>::from),
+        higher_queue: higher_queue(job.waits_for.as_ref()),
     }
 }
 
@@ -193,12 +208,13 @@ fn listed_job<'a>(queue: &'a str, transaction_id: &'a str, job: &'a Job) -> Grou
 fn progress_in(group: &GroupState) -> DeliveryProgress<'_> {
     let (state, attempts, failures, last_error) = match group {
         GroupState::Unfinished(job) => return progress_of(job),
-        GroupState::NotDelivered => ("pending", Some(0), Some(0), None),
+        GroupState::NotDelivered(_) => ("pending", Some(0), Some(0), None),
         GroupState::Completed => ("completed", None, None, None),
         GroupState::DeadLetter(letter) => {
             ("dead_letter", None, Some(letter.retry_count.saturating_add(1)), Some(letter.reason.as_str()))
         }
     };
+    let cause = if let GroupState::NotDelivered(cause) = group { cause.as_ref() } else { None };
     DeliveryProgress {
         state,
         attempts,
@@ -207,6 +223,8 @@ fn progress_in(group: &GroupState) -> DeliveryProgress<'_> {
         delivered_at: None,
         lease_expires_at: None,
         next_attempt_at: None,
+        waits_for: cause.map(<&str>::from),
+        higher_queue: higher_queue(cause),
     }
 }
 
@@ -215,7 +233,8 @@ pub fn parse_state(text: Option<&str>) -> ApiResult<Option<JobState>> {
         None => Ok(None),
         Some("running") => Ok(Some(JobState::Running)),
         Some("retrying") => Ok(Some(JobState::Retrying)),
-        Some(_) => Err(ApiError::BadRequest("state must be running or retrying".to_owned())),
+        Some("waiting") => Ok(Some(JobState::Waiting)),
+        Some(_) => Err(ApiError::BadRequest("state must be running, retrying or waiting".to_owned())),
     }
 }
 
@@ -267,7 +286,7 @@ async fn list_in_queues(state: AppState, caller: Caller, Path(group): Path<Strin
         rows_max: SCANNED_ROWS_MAX,
         ..JobSearch::default()
     };
-    let kind = JobKind::Unfinished(&[JobState::Running, JobState::Retrying]);
+    let kind = JobKind::Unfinished(&[JobState::Running, JobState::Retrying, JobState::Waiting]);
     let (page, held) = state.broker()?.jobs().search(kind, &search).await?;
     let stopped_at = page.next.as_ref().map(|next| next.queue.as_str());
     let jobs = page.found.iter().filter_map(|found| match &found.detail {
@@ -321,10 +340,10 @@ async fn change(
         return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
     };
     if let Some((partition, id)) = filter.partition.zip(asked.transaction_id.as_deref()) {
-        let Some(found) = jobs.find(queue.qualified_name(), partition, id).await? else {
+        let Some(offset) = jobs.job_offset(queue.qualified_name(), partition, id, &group).await? else {
             return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
         };
-        filter.offset = Some(found.message.offset.0);
+        filter.offset = Some(offset.0);
     }
     let range = filter.range(&queue);
     let report = if asked.dry_run {

@@ -11,7 +11,7 @@ use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::group_jobs;
 use super::page::{Page, not_found};
 use super::problems::{self, group_name, state_of};
-use super::queue::partition_table;
+use super::queue::{partition_table, wait_notes};
 use super::switches;
 use super::text::{State as Health, count, counted, curl, duration, escaped, known, link, moment, search_box, time};
 use super::trends::Trend;
@@ -59,9 +59,10 @@ struct Selection {
     at: String,
     zone: i64,
     offset: Option<i64>,
-    /// Where the lists of retrying and of running jobs start.
+    /// Where the lists of retrying, running and waiting jobs start.
     retrying: Option<String>,
     running: Option<String>,
+    waiting: Option<String>,
 }
 
 impl Selection {
@@ -77,6 +78,7 @@ impl Selection {
             at: name("at")?,
             retrying: query.text("retrying").map(str::to_owned),
             running: query.text("running").map(str::to_owned),
+            waiting: query.text("waiting").map(str::to_owned),
             offset: query.integer("offset").unwrap_or_default().filter(|offset| *offset >= 0),
             zone: query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440),
         };
@@ -202,6 +204,13 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         group_jobs::section(state, visitor, &queue, group, JobState::Running, selection.running.as_deref()),
     );
     let (retrying, running) = (retrying?, running?);
+    let waiting = if totals.is_some_and(|group| group.waiting_jobs > 0) {
+        group_jobs::section(state, visitor, &queue, group, JobState::Waiting, selection.waiting.as_deref()).await?
+    } else {
+        // A live update can only fill an element that the page already has.
+        html! { section.table.jobs #waiting data-live {} }
+    };
+    let (slots, per_second) = (queue.options.max_concurrency_per_partition, queue.options.max_rate_per_partition.0);
     let body = html! {
         (notice)
         dl.facts #facts data-live {
@@ -212,12 +221,16 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             div { dt { "Holding leases" } dd { (known(totals.map(|group| group.holders), count)) } }
             @if queue.options.max_concurrency > 0 { div { dt { "Concurrency limit" } dd { (count(queue.options.max_concurrency.into())) } } }
             @if queue.options.max_messages_per_second > 0 { div { dt { "Rate limit" } dd { (count(queue.options.max_messages_per_second.into())) "/s" } } }
+            @if slots > 0 { div { dt { "Concurrency per partition" } dd { (slots) } } }
+            @if per_second > 0.0 { div { dt { "Rate per partition" } dd { (per_second) "/s" } } }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
         }
         (notes)
+        (wait_notes(totals.as_slice(), false))
         (trend.charts())
         (retrying)
         (running)
+        (waiting)
         form.split #selection data-state method="get" action="group" {
             input type="hidden" name="queue" value=(name);
             input type="hidden" name="name" value=(group);

@@ -1,4 +1,4 @@
-//! The tables of a consumer group's running and retrying jobs, and the buttons that retry or dead-letter them.
+//! The tables of a consumer group's running, retrying and waiting jobs, and the buttons that retry or dead-letter them.
 
 use chrono::Utc;
 use maud::{Markup, html};
@@ -8,7 +8,7 @@ use super::frame::{PageResult, Visitor};
 use super::text::{State as Health, count, counted, duration, link, seconds_since};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::jobs::actions::{ActionReport, JobAction};
-use crate::broker::jobs::{Job, JobFilter, JobPage, JobState};
+use crate::broker::jobs::{Job, JobFilter, JobPage, JobState, WaitCause};
 use crate::http::admin::jobs::{NO_JOB, parse_state, read_position, write_position};
 use crate::http::error::ApiError;
 use crate::http::request::extract::Query;
@@ -32,6 +32,7 @@ pub async fn section(
     let page = broker.console().job_page(broker.jobs(), queue, range).await?;
     let (title, none, due) = match wanted {
         JobState::Running => ("Running", "No job is running.", "Running for"),
+        JobState::Waiting => ("Waiting for earlier jobs", "No job is waiting for earlier jobs.", "Next attempt"),
         _ => ("Waiting for a retry", "No job is waiting for a retry.", "Next attempt"),
     };
     let name = queue.name.as_str();
@@ -59,7 +60,22 @@ pub async fn section(
     })
 }
 
+/// Completes the words "waits for".
+pub fn awaited(cause: &WaitCause) -> String {
+    match cause {
+        WaitCause::EarlierJobs => "earlier jobs of its partition".to_owned(),
+        WaitCause::PartitionLimit => "its partition's limit".to_owned(),
+        WaitCause::HigherPriority(queue) => format!("queue {queue}, which has a higher priority"),
+    }
+}
+
 fn due_in(job: &Job) -> String {
+    match job.waits_for {
+        Some(WaitCause::EarlierJobs) => return "after earlier jobs".to_owned(),
+        Some(WaitCause::PartitionLimit) => return "when the limit allows".to_owned(),
+        Some(WaitCause::HigherPriority(_)) => return "after a higher priority".to_owned(),
+        None => {}
+    }
     let left = job.row.due_at.filter(|_| !job.row.is_due).map_or(0.0, |at| (at - Utc::now()).as_seconds_f64());
     if left > 0.0 { format!("in {}", duration(left.ceil())) } else { "now".to_owned() }
 }
@@ -69,9 +85,13 @@ fn running_for(job: &Job) -> Option<String> {
 }
 
 pub fn summary(job: &Job) -> String {
+    let attempts = counted(job.row.attempts.into(), "attempt");
+    if let Some(cause) = &job.waits_for {
+        return format!("{attempts}, waits for {}", awaited(cause));
+    }
     let event = if job.row.state == JobState::Running { "lease expires" } else { "next attempt" };
     let age = running_for(job).map(|age| format!("running for {age}, ")).unwrap_or_default();
-    format!("{}, {age}{event} {}", counted(job.row.attempts.into(), "attempt"), due_in(job))
+    format!("{attempts}, {age}{event} {}", due_in(job))
 }
 
 fn row(visitor: &Visitor, queue: &str, id: &str, job: &Job, ids: IdSpace) -> Markup {
@@ -115,8 +135,8 @@ pub fn controls(queue: &str, job: &Job) -> Markup {
         input type="hidden" name="jobPartition" value=(row.partition_name);
         input type="hidden" name="jobOffset" value=(row.offset.0);
         // A job that has started since the page was rendered must keep its lease.
-        @if row.state == JobState::Retrying { input type="hidden" name="state" value="retrying"; }
-        button name="act" value="retry" title=[warning] { "Retry now" }
+        @if matches!(row.state, JobState::Retrying | JobState::Waiting) { input type="hidden" name="state" value=(row.state.into_str()); }
+        @if row.state != JobState::Waiting { button name="act" value="retry" title=[warning] { "Retry now" } }
         button name="act" value="dead-letter" title=[warning] { "Dead-letter" }
     }
 }
@@ -124,7 +144,7 @@ pub fn controls(queue: &str, job: &Job) -> Markup {
 fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) -> Markup {
     html! {
         details.switches {
-            summary { "Retry or dead-letter all (" (count(page.total)) ")" }
+            summary { @if state == JobState::Waiting { "Dead-letter all (" } @else { "Retry or dead-letter all (" } (count(page.total)) ")" }
             p {
                 @if state == JobState::Running { "This ends the leases. Consumers are not stopped, but their acks will be rejected. " }
                 "Dead letters can be replayed later. Other consumer groups are not affected."
@@ -133,7 +153,7 @@ fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) ->
                 input type="hidden" name="queue" value=(queue);
                 input type="hidden" name="name" value=(group);
                 input type="hidden" name="state" value=(state.into_str());
-                button.go name="act" value="retry" { "Retry all now" }
+                @if state != JobState::Waiting { button.go name="act" value="retry" { "Retry all now" } }
                 button name="act" value="dead-letter" { "Dead-letter all" }
             }
         }
@@ -161,9 +181,14 @@ pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageRes
     let ActionReport { changed, skipped, skip_reason, is_complete } =
         broker.jobs().apply(&queue, filter.range(&queue), action).await?;
     broker.console().forget();
+    let missing = match filter.state {
+        Some(JobState::Waiting) => "the job no longer waits for earlier jobs",
+        Some(_) => "the job no longer waits for a retry",
+        None => NO_JOB,
+    };
     let text = html! {
         @if changed == 0 && offset.is_some() {
-            "Nothing was changed: " (skip_reason.unwrap_or(if filter.state.is_some() { "the job no longer waits for a retry" } else { NO_JOB })) "."
+            "Nothing was changed: " (skip_reason.unwrap_or(missing)) "."
         } @else {
             (counted(changed, "job")) " " (done) "."
             @if let Some(reason) = skip_reason { " Skipped " (counted(skipped, "job")) ": " (reason) "." }

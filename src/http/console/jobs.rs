@@ -1,4 +1,4 @@
-//! The page `/console/jobs`, which lists the running, retrying, delayed and dead jobs of all queues.
+//! The page `/console/jobs`, which lists the running, retrying, waiting, delayed and dead jobs of all queues.
 
 mod row;
 
@@ -30,14 +30,16 @@ pub const ROUTES: &[Route] = &[
 /// A list of the page: its value of the parameter `state`, its heading, and its jobs.
 type List = (&'static str, &'static str, JobKind);
 
-const LISTS: [List; 4] = [
+const WAITING: JobKind = JobKind::Unfinished(&[JobState::Waiting]);
+const LISTS: [List; 5] = [
     ("running", "Running", JobKind::Unfinished(&[JobState::Running])),
     ("retrying", "Retrying", JobKind::Unfinished(&[JobState::Retrying])),
+    ("waiting", "Waiting for earlier jobs", WAITING),
     ("delayed", "Delayed", JobKind::Delayed),
     ("dead", "Dead", JobKind::Dead),
 ];
 const JOBS_MAX: usize = 50;
-/// The length of each list while the page shows all four.
+/// The length of each list while the page shows all of them.
 const OVERVIEW_JOBS_MAX: usize = 5;
 
 /// The filters of the page, read from its query string.
@@ -52,7 +54,7 @@ impl<'q> Selection<'q> {
         let (state, id) = (query.text("state"), name("text")?);
         if state.is_some_and(|state| LISTS.iter().all(|(key, ..)| *key != state)) {
             return Err(ApiError::BadRequest(
-                "The parameter state must be running, retrying, delayed or dead.".to_owned(),
+                "The parameter state must be running, retrying, waiting, delayed or dead.".to_owned(),
             ));
         }
         let search = JobSearch {
@@ -150,6 +152,11 @@ async fn section(
 ) -> PageResult<Markup> {
     let (broker, search, view) = (state.broker()?, &selection.search, selection.own_address());
     let page = broker.console().search_jobs(broker.jobs(), kind, search).await?;
+    // Most installations have no such jobs, so the empty list appears only on request.
+    if kind == WAITING && selection.field("state").is_empty() && page.as_ref().is_none_or(|page| page.found.is_empty())
+    {
+        return Ok(html! { @if page.is_none() { span data-soon {} } });
+    }
     Ok(html! {
         section.table.jobs id=(key) {
             div.bar { h2 { (title) } }

@@ -22,7 +22,7 @@ use crate::broker::erasure::Extent;
 use crate::broker::inspect::history::{EventKind, MessageEvent};
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail, MessageStatus, PartitionCursor};
 use crate::broker::inspect::traces::TraceRow;
-use crate::broker::jobs::JobState;
+use crate::broker::jobs::{JobState, WaitCause};
 use crate::broker::messages::headers;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::body::CommandBody;
@@ -152,6 +152,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let events = broker.history().of(&message).await?;
     let failures = if dead.is_some() { broker.console().failures(&message).await? } else { Vec::new() };
     let jobs = broker.jobs().of_message(&queue, &message).await?;
+    let waits = broker.jobs().waits_of(&queue, &message).await?;
     let traces = match selection.partition.parse() {
         Ok(partition) => broker.inspection().traces_of(tenant, partition, &selection.id).await?,
         Err(_) => Vec::new(),
@@ -165,9 +166,13 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         message.status == MessageStatus::Pending && jobs.iter().any(|job| job.row.state == JobState::Retrying);
     let (health, status_text) =
         if is_retrying { (Health::Warn, "waiting for a retry") } else { state_of(message.status) };
-    let job_of = |group: &str| {
+    let progress_of = |group: &str| {
         let job = jobs.iter().find(|job| job.row.group_name == group);
-        job.map(|job| group_jobs::details(visitor, &place.queue_name, job))
+        Progress {
+            details: job.map(|job| group_jobs::details(visitor, &place.queue_name, job)),
+            is_new: job.is_some_and(|job| job.row.attempts == 0),
+            waits_for: waits.get(group),
+        }
     };
     let value: Option<&RawValue> =
         data.filter(|_| visitor.rights.sees_payloads).and_then(|data| serde_json::from_slice(data).ok());
@@ -190,7 +195,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
                     @if let Some((retries, reason)) = &dead { (dead_letter_section(selection, visitor, *retries, reason, &message)) }
-                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, queue.options.ordered, only_group.as_deref(), &events, &failures, job_of(&cursor.group))) }
+                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, queue.options.ordered, only_group.as_deref(), &events, &failures, progress_of(&cursor.group))) }
                     @if message.cursors.iter().any(|cursor| cursor.has_finished(message.offset)) {
                         p.more { "A group moves past a message by completing it, skipping it or giving it up. A failure is shown until its dead letter is replayed or deleted." }
                     }
@@ -276,6 +281,16 @@ fn dead_letter_section(
     }
 }
 
+/// What is known about a message in one group, beyond the group's cursor.
+struct Progress<'a> {
+    /// Set if the message is a job of the group.
+    details: Option<Markup>,
+    /// Whether that job has never reached a consumer.
+    is_new: bool,
+    /// Why a message that is not yet a job waits.
+    waits_for: Option<&'a WaitCause>,
+}
+
 /// Renders how far one consumer group has got with the message, judging by its cursor. Below that, it lists the
 /// message's deliveries to the group and the group's acks, if they were recorded.
 fn group_section(
@@ -285,7 +300,7 @@ fn group_section(
     only_group: Option<&str>,
     events: &[MessageEvent],
     failures: &[GroupFailure],
-    job: Option<Markup>,
+    Progress { details: job, is_new, waits_for }: Progress<'_>,
 ) -> Markup {
     let events = || events.iter().filter(|event| event.group_name == cursor.group);
     let failure = failures.iter().find(|failure| failure.group_name == cursor.group);
@@ -317,7 +332,7 @@ fn group_section(
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();
             (Health::Warn, html! { "is processing this message; the lease expires in " (duration(left)) })
         }
-        _ if job.is_some() || message.offset <= cursor.delivered => {
+        _ if !is_new && (job.is_some() || message.offset <= cursor.delivered) => {
             (Health::Warn, html! { "will receive this message again" })
         }
         _ if !is_ordered => (Health::Unknown, html! { "has not received this message yet" }),
@@ -332,6 +347,9 @@ fn group_section(
                 span.dim { (what) }
             }
             @if let Some(job) = job { (job) }
+            @else if let Some(cause) = waits_for.filter(|_| only_group.is_none_or(|only| only == cursor.group)) {
+                p { "The message waits for " (group_jobs::awaited(cause)) "." }
+            }
             ol { @for event in events() { (event_row(event)) } }
         }
     }

@@ -33,6 +33,7 @@ pub const ROUTES: &[Route] = &[
 ];
 
 const PARTITIONS_MAX: i64 = 50;
+const NOTED_GROUPS_MAX: usize = 8;
 
 pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
     queue_page(&state, &visitor, required(&query, "name")?, &query, html! {}).await
@@ -86,6 +87,7 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
         (notice)
         (facts(name, figures.as_ref(), &history))
         (notes)
+        (wait_notes(&groups, true))
         (trend.charts())
         section.table {
             div.bar { h2 { "Consumer groups" } }
@@ -145,6 +147,32 @@ fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Marku
             div { dt { "Stored messages" } dd { (figure(|queue| queue.total, count)) } }
             // The queue's size is updated less often than its counts, so 0 may mean "not computed yet". Show a dash.
             div { dt { "Size" } dd { (known(figures.map(|queue| queue.retained_bytes).filter(|size| *size > 0), bytes)) } }
+        }
+    }
+}
+
+/// Says why messages of these groups wait as designed.
+pub fn wait_notes(groups: &[&GroupTotals], names_groups: bool) -> Markup {
+    let waits = |group: &&&GroupTotals| group.full_partitions + group.waiting_jobs > 0 || group.higher_queue.is_some();
+    html! {
+        div #waits data-live {
+            @for group in groups.iter().filter(waits).take(NOTED_GROUPS_MAX) {
+                p.note {
+                    span {
+                        @if names_groups { (group_name(&group.group)) ": " }
+                        @if group.full_partitions > 0 {
+                            "The limit per partition holds back messages in " (counted(group.full_partitions, "partition")) ". "
+                        }
+                        @if group.waiting_jobs > 0 {
+                            "Earlier jobs hold back "
+                            a href=(link("jobs", &[("queue", &group.queue), ("group", &group.group), ("state", "waiting")])) { (counted(group.waiting_jobs, "waiting job")) } ". "
+                        }
+                        @if let Some(higher) = &group.higher_queue {
+                            "Messages wait for queue " a href=(link("queue", &[("name", higher)])) { (higher) } ", which has a higher priority."
+                        }
+                    }
+                }
+            }
         }
     }
 }
@@ -224,6 +252,7 @@ pub async fn partition_table(
                     tr id={ "p-" (place.partition_id) } {
                         td.fill { a.cut title=(place.name) href=(link("messages", &[("queue", &queue.name), ("partition", &place.name), ("since", "7d")])) { (place.name) }
                             @if place.stuck_deliveries > 0 { span.state.bad { "Stuck: delivered " (count(place.stuck_deliveries.into())) " times" } }
+                            @if place.is_full { span.state.ok { "At its limit" } }
                         }
                         td.r2 { (lag_bar(place.leased, place.lag, most)) }
                         td.n { (count(place.lag)) }

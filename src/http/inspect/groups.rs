@@ -59,9 +59,18 @@ models! {
         /// Present if this group is paused on the queue.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         paused: bool,
-        /// Present if the group works off a backlog under `maxConcurrency` or `maxMessagesPerSecond`.
+        /// Present if the group works off a backlog under `maxConcurrency`, `maxMessagesPerSecond` or a limit per partition.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         limited: bool,
+        /// Number of partitions whose own limit holds back messages. Absent if there are none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        full_partitions: Option<i64>,
+        /// Number of messages that pops have held back behind earlier jobs. Absent if there are none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        waiting_jobs: Option<i64>,
+        /// Present if the group's pops by namespace or task serve this queue first, because its priority is higher.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        higher_queue: Option<&'a str>,
         /// Present with `consumers=true`.
         #[serde(skip_serializing_if = "Option::is_none")]
         consumers: Option<GroupConsumers<'a>>,
@@ -102,6 +111,9 @@ models! {
         offset_lag: i64,
         time_lag_seconds: i64,
         lease_active: bool,
+        /// Present if the partition's own limit holds back messages.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        full: bool,
     }
 }
 
@@ -198,6 +210,9 @@ fn row_of<'a>(totals: &'a GroupTotals, consumers: Option<GroupConsumers<'a>>) ->
         conflation: totals.conflation,
         paused: totals.is_group_paused,
         limited: totals.is_limited(),
+        full_partitions: Some(totals.full_partitions).filter(|partitions| *partitions > 0),
+        waiting_jobs: Some(totals.waiting_jobs).filter(|jobs| *jobs > 0),
+        higher_queue: totals.higher_queue.as_deref(),
         consumers,
     }
 }
@@ -261,5 +276,6 @@ fn partition_row(cursor: &CursorLag) -> GroupCursor<'_> {
         offset_lag: cursor.lag,
         time_lag_seconds: cursor.lag_seconds,
         lease_active: cursor.is_leased,
+        full: cursor.is_full,
     }
 }

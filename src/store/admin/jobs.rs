@@ -26,7 +26,9 @@ pub enum JobState {
     Running,
     /// The message has failed, was postponed, or its lease has expired.
     Retrying,
-    /// The message has only lost its lease together with another one.
+    /// The message has the header `queen-wait`, and a pop has held it back behind unfinished messages.
+    Waiting,
+    /// The message has only lost its lease together with another one, or its wait has ended.
     Pending,
 }
 

@@ -129,7 +129,7 @@ macro_rules! position_of {
 macro_rules! positions_of_queues {
     ($queues:literal) => {
         concat!(
-            "(SELECT id FROM queen.queues WHERE ",
+            "(SELECT id, max_concurrency_per_partition, max_rate_per_partition FROM queen.queues WHERE ",
             $queues,
             " OFFSET 0) q CROSS JOIN LATERAL ( \
                WITH partitions AS MATERIALIZED (SELECT id, name, log_start, last_offset, last_write_at \

@@ -8,6 +8,7 @@ use crate::ids::{PartitionId, QueueId, TenantId, TransactionHash};
 use crate::store::catalog::positions::{position_of, unfinished};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::spellings::text_pattern;
+use crate::store::inspect::waits::limited_cursor;
 use crate::store::{Store, optional_name};
 
 /// Dead letters are grouped by their error message, of which only this many leading characters are compared.
@@ -75,6 +76,8 @@ pub struct GroupPosition {
     pub retries: i32,
     /// The delivery count of the next message if that message keeps being redelivered, and otherwise 0.
     pub stuck_deliveries: i32,
+    /// Whether the partition has no free slot or token under its own limit.
+    pub is_full: bool,
     pub committed: i64,
     pub matches: i64,
 }
@@ -279,7 +282,7 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<GroupPosition>> {
         sqlx::query_as(concat!(
-            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, s.created_at AS oldest_at, \
+            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, s.created_at AS oldest_at, l.is_full, \
                greatest(k.batch_retry_count, x.failures, 0) AS retries, coalesce(x.message_leases, 0) AS message_leases, k.worker_id, k.lease_expires_at, \
                CASE WHEN k.worker_id IS NULL THEN coalesce(x.leased_messages, 0) \
                  ELSE greatest(least(k.batch_end - x.committed, x.lag), 0) END::bigint AS leased \
@@ -302,7 +305,10 @@ impl Store {
                LEFT JOIN LATERAL (SELECT c.worker_id, c.batch_end, c.lease_expires_at \
                  WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) l ON true \
                WHERE c.partition_id = x.id AND c.group_id = x.group_id LIMIT 1) k ON true \
-             ORDER BY x.stuck_deliveries DESC, x.lag DESC, x.name"
+             CROSS JOIN LATERAL (SELECT k.is_full IS TRUE AS is_full FROM (SELECT x.id AS partition_id, x.group_id) c \
+               LEFT JOIN queen.queues q ON q.id = $1",
+            limited_cursor!("q", "x.lag > x.leased_messages"),
+            ") l ORDER BY x.stuck_deliveries DESC, x.lag DESC, x.name"
         ))
         .bind(queue.0)
         .bind(group)

@@ -15,7 +15,9 @@ use crate::store::Store;
 use crate::store::catalog::columns::consumed;
 use crate::store::catalog::positions::{position_of, positions_of_queues};
 use crate::store::error::{StoreResult, Timed};
+use crate::store::inspect::waits::{label_pops, limited_cursor};
 use crate::store::pop::claims::STUCK_DELIVERIES;
+use crate::store::problems::checks::{Expiry, expiry_columns};
 use crate::store::retention::windows::completed_seconds;
 use crate::store::statistics::backlog::position_lag;
 use crate::store::statistics::consumers::ConsumerCounts;
@@ -72,6 +74,22 @@ pub struct GroupTotals {
     pub max_messages_per_second: i32,
     /// Whether the group has received messages under one of these limits in the last minute.
     pub has_used_limit: bool,
+    /// Whether the queue has `maxConcurrencyPerPartition` or `maxRatePerPartition`.
+    pub limits_partitions: bool,
+    /// The number of partitions in which these limits hold back a message at this moment.
+    pub full_partitions: i64,
+    /// The number of messages that a pop has held back, because earlier messages of their partition are unfinished.
+    pub waiting_jobs: i64,
+    /// The age of the oldest of these messages, or 0.
+    pub waiting_job_seconds: i64,
+    /// How long a message that was held back may have been deliverable again, at most. It is 0 if there is none.
+    pub released_seconds: i64,
+    pops_by_label: bool,
+    /// A queue with a higher priority, whose backlog the group's pops by namespace or task serve first.
+    #[sqlx(skip)]
+    pub higher_queue: Option<String>,
+    #[sqlx(flatten)]
+    pub expiry: Expiry,
     /// The seconds by which the queue's options `delayedProcessing` and `windowBuffer` delay the delivery of a message.
     pub delay_seconds: i32,
     /// The age at which the queue deletes completed messages, if it does.
@@ -83,7 +101,8 @@ pub struct GroupTotals {
     pub lag: i64,
     /// The age of the oldest uncompleted message, or 0. On an unordered queue, only the wait of deliverable messages counts.
     pub lag_seconds: i64,
-    /// Like `lag_seconds`, but without the first message of an ordered partition if it is running or postponed.
+    /// Like `lag_seconds`, but without the first message of an ordered partition if it is running or postponed, and
+    /// without the partitions that work at their limit.
     pub waiting_seconds: i64,
     #[sqlx(json(nullable))]
     pub oldest_job: Option<OldestJob>,
@@ -127,6 +146,8 @@ pub struct CursorLag {
     /// Whether the group currently holds an unexpired lease on the partition.
     #[sqlx(rename = "leased")]
     pub is_leased: bool,
+    /// Whether the partition's own limit holds back a message.
+    pub is_full: bool,
     /// The number of messages that the group has consumed.
     #[sqlx(rename = "total_consumed")]
     pub consumed: i64,
@@ -146,7 +167,10 @@ macro_rules! group_of {
             " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.tenant, q.lease_time AS visibility_seconds, q.profile IS NOT NULL AS is_sqs, \
                   q.paused_at IS NOT NULL AS is_paused, \
                   g.name = ANY (q.paused_groups) AS is_group_paused, q.ordered, q.max_concurrency, q.max_messages_per_second, \
+                  q.namespace, q.task, q.max_concurrency_per_partition, q.max_rate_per_partition, \
                   greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, ",
+            expiry_columns!(),
+            ", ",
             completed_seconds!(),
             " AS completed_seconds FROM queen.consumer_groups g \
                 CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
@@ -161,8 +185,34 @@ macro_rules! cursor_columns {
     () => {
         concat!("c.partition_id, p.name AS partition_name, c.worker_id, \
          c.worker_id IS NOT NULL AND coalesce(c.lease_expires_at > statement_timestamp(), false) OR coalesce(c.message_leases > 0, false) AS leased, \
-         ", consumed!(), " AS total_consumed, w.lag, s.created_at AS oldest_at, \
+         ", consumed!(), " AS total_consumed, w.lag, s.created_at AS oldest_at, k.is_full IS TRUE AS is_full, \
          coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - s.created_at)), 0), 0)::bigint AS lag_seconds ")
+    };
+}
+
+/// SQL joins for what the position `c` waits for by design.
+///
+/// A partition that works at its limit has room for a moment after each ack or new token, which must not make its old
+/// backlog overdue. `r.is_paced` therefore includes a partition that has recently run out of tokens. `r.free_slots` is set
+/// for one that has recently delivered, and the totals excuse those partitions while the group uses about half of its slots.
+///
+/// `f` describes the messages that wait for earlier ones. The lowest unfinished message waits only for the next pop.
+macro_rules! designed_waits {
+    () => {
+        concat!(
+            limited_cursor!("q", "s.created_at IS NOT NULL"),
+            "CROSS JOIN LATERAL (SELECT CASE WHEN k.is_full THEN true WHEN k.rate_at IS NULL OR q.max_rate_per_partition = 0 THEN false \
+               ELSE statement_timestamp() - queen.next_token_at(k.rate_at, q.max_rate_per_partition) \
+                 BETWEEN '0' AND CASE WHEN c.leased_messages > 0 THEN interval '0.5 s' ELSE interval '10 s' END END AS is_paced, \
+               CASE WHEN k.running IS NOT NULL AND c.lease_acquired_at > statement_timestamp() - interval '10 s' \
+               AND q.max_concurrency_per_partition > 0 \
+               THEN least(q.max_concurrency_per_partition, w.lag) - c.leased_messages END AS free_slots OFFSET 0) r \
+             LEFT JOIN LATERAL (SELECT count(*) FILTER (WHERE log_offset > w.first) AS jobs, bool_or(log_offset = w.first) AS is_released, \
+                 queen.stored_at(c.partition_id, min(log_offset)) AS stored_at \
+               FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND c.not_before IS NOT NULL AND group_id = c.group_id \
+                 AND partition_id = c.partition_id AND due_at > statement_timestamp() AND log_offset + 0 >= w.first \
+                 AND is_waiting HAVING count(*) > 0) f ON true "
+        )
     };
 }
 
@@ -172,7 +222,8 @@ macro_rules! cursor_columns {
 /// of its lease, and the others do not wait.
 macro_rules! oldest_job {
     () => {
-        " CROSS JOIN LATERAL (SELECT CASE WHEN c.handed_out IS NULL AND (c.is_postponed OR c.lease_expires_at > statement_timestamp()) \
+        " CROSS JOIN LATERAL (SELECT CASE WHEN r.is_paced THEN NULL \
+            WHEN c.handed_out IS NULL AND (c.is_postponed OR c.lease_expires_at > statement_timestamp()) \
             THEN queen.waiting_since(c.partition_id, job + 1, p.last_offset, 0) ELSE s.created_at END AS waiting_at \
             FROM (SELECT CASE WHEN c.batch_end > w.first AND (SELECT conflation FROM queen.consumer_groups WHERE id = c.group_id) \
               THEN c.batch_end ELSE w.first END AS job OFFSET 0) held OFFSET 0) b \
@@ -196,7 +247,15 @@ macro_rules! totals {
                g.is_sqs AND g.max_concurrency > 0 AND NOT EXISTS (SELECT FROM unnest(a.shared_partitions) AS u (id), \
                  LATERAL (SELECT FROM queen.deliveries WHERE group_id = a.group_id AND partition_id = u.id AND due_at BETWEEN statement_timestamp() \
                    AND statement_timestamp() + make_interval(secs => greatest(g.visibility_seconds, 60)) LIMIT 1) d) AS is_put_off, \
-               greatest(floor(extract(epoch FROM statement_timestamp() - a.waiting_at)), 0)::bigint AS waiting_seconds, \
+               greatest(floor(extract(epoch FROM statement_timestamp() - \
+                 CASE WHEN a.free_slots <= a.leased_messages + 3 THEN a.unserved_at ELSE a.waiting_at END)), 0)::bigint AS waiting_seconds, \
+               g.max_concurrency_per_partition > 0 OR g.max_rate_per_partition > 0 AS limits_partitions, a.full_partitions, \
+               a.waiting_jobs, g.expiry_seconds, g.is_max_wait, \
+               greatest(floor(extract(epoch FROM statement_timestamp() - a.waiting_job_at)), 0)::bigint AS waiting_job_seconds, \
+               greatest(floor(extract(epoch FROM statement_timestamp() - a.released_at)), 0)::bigint AS released_seconds, \
+               a.waiting_at IS NOT NULL AND EXISTS ",
+            label_pops!("g"),
+            " AS pops_by_label, \
                (SELECT jsonb_build_object('has_backlog', a.job[1] = 1, 'seconds', greatest(a.job[2], 0), 'partition', name, \
                   'offset', coalesce(CASE WHEN g.conflation THEN a.job[5] END, a.job[4])) \
                 FROM queen.log_partitions WHERE id BETWEEN a.job[3] AND a.job[3] ORDER BY id DESC LIMIT 1) AS oldest_job, \
@@ -216,14 +275,18 @@ macro_rules! totals {
              FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
                      count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
                      count(*) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS retrying, \
-                     max(c.lease_acquired_at) AS delivered_at, coalesce(sum(c.leased_messages), 0)::bigint AS leased_messages, \
+                     max(least(c.lease_acquired_at, CASE WHEN c.handed_out IS NULL THEN j.began END)) AS delivered_at, \
+                     coalesce(sum(c.leased_messages), 0)::bigint AS leased_messages, \
                      count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
                    + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
                      coalesce(sum(w.lag) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() \
                        AND coalesce(c.uncharged_attempts, 0) <= 1), 0)::bigint AS leased_backlog, \
                      array_agg(c.worker_id) FILTER (WHERE c.lease_expires_at > statement_timestamp()) AS lease_ids, \
                      array_agg(c.partition_id) FILTER (WHERE c.message_leases > 0) AS shared_partitions, \
-                     min(b.waiting_at) AS waiting_at, \
+                     min(b.waiting_at) AS waiting_at, min(b.waiting_at) FILTER (WHERE r.free_slots IS NULL) AS unserved_at, \
+                     sum(r.free_slots) FILTER (WHERE NOT r.is_paced) AS free_slots, count(*) FILTER (WHERE k.is_full) AS full_partitions, \
+                     coalesce(sum(f.jobs), 0)::bigint AS waiting_jobs, min(f.stored_at) FILTER (WHERE f.jobs > 0) AS waiting_job_at, \
+                     min(greatest(f.stored_at, c.lease_acquired_at)) FILTER (WHERE f.is_released) AS released_at, \
                      max(ARRAY[(b.waiting_at IS NOT NULL AND greatest(b.waiting_at, j.began) < statement_timestamp() - interval '1 minute')::int, \
                        floor(date_part('epoch', statement_timestamp() - j.began))::bigint, c.partition_id, j.log_offset, c.batch_end]) \
                        FILTER (WHERE j.began IS NOT NULL) AS job, \
@@ -233,6 +296,7 @@ macro_rules! totals {
                    FROM ",
             positions_of_queues!($queues),
             position_lag!(),
+            designed_waits!(),
             oldest_job!(),
             "GROUP BY c.group_id) a",
             group_of!("a.group_id"),
@@ -247,6 +311,7 @@ const LAGGING: &str = concat!(
     "FROM ",
     positions_of_queues!("tenant = $3"),
     position_lag!(),
+    limited_cursor!("q", "s.created_at IS NOT NULL"),
     "WHERE w.lag > 0 AND s.created_at <= statement_timestamp() - make_interval(secs => $1) \
      ORDER BY s.created_at, c.partition_id, c.group_id LIMIT $2) x",
     group_of!("x.group_id"),
@@ -254,7 +319,8 @@ const LAGGING: &str = concat!(
 );
 
 const OF_GROUP: &str = concat!(
-    "SELECT x.* FROM (SELECT g.*, q.name AS queue_name FROM queen.consumer_groups g \
+    "SELECT x.* FROM (SELECT g.*, q.name AS queue_name, q.max_concurrency_per_partition, q.max_rate_per_partition \
+       FROM queen.consumer_groups g \
        CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
        WHERE g.name = $1 AND q.tenant = $3 ORDER BY q.name) g \
      CROSS JOIN LATERAL (SELECT g.name AS group_name, g.queue_name, g.conflation, ",
@@ -263,6 +329,7 @@ const OF_GROUP: &str = concat!(
     position_of!("g.id"),
     " c ON true",
     position_lag!(),
+    limited_cursor!("g", "s.created_at IS NOT NULL"),
     "WHERE p.queue_id = g.queue_id ORDER BY p.name LIMIT $2) x ORDER BY x.queue_name, x.partition_name LIMIT $2"
 );
 
@@ -295,6 +362,11 @@ impl Store {
             group.is_behind_others =
                 group.group != TEST_GROUP && least_lags.get(&group.queue_id).is_some_and(|least| *least < group.lag);
             group.consumers = counts.get(&GroupId(group.group_id)).copied().unwrap_or_default();
+        }
+        let by_label = totals.iter().filter(|group| group.pops_by_label).map(|group| group.group_id);
+        let mut higher = self.higher_queues(by_label.collect()).await?;
+        for group in &mut totals {
+            group.higher_queue = higher.remove(&group.group_id);
         }
         Ok(totals)
     }

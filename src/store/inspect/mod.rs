@@ -15,3 +15,4 @@ pub mod state;
 pub mod traces;
 pub mod trends;
 pub mod vacuum;
+pub mod waits;

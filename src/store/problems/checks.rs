@@ -25,6 +25,20 @@ macro_rules! has_backlog {
 }
 pub(super) use has_backlog;
 
+/// The columns of [`Expiry`] for the queue `q`.
+macro_rules! expiry_columns {
+    () => {
+        concat!(
+            "least(",
+            $crate::store::retention::windows::retention_seconds!(),
+            ", nullif(greatest(q.max_wait_time_seconds, 0), 0)) AS expiry_seconds, q.max_wait_time_seconds BETWEEN 1 AND coalesce(",
+            $crate::store::retention::windows::retention_seconds!(),
+            ", 'infinity') AS is_max_wait"
+        )
+    };
+}
+pub(in crate::store) use expiry_columns;
+
 /// Takes the queues whose check is most overdue. A group costs as much as ten cursors. The large queues together get
 /// 2,000 cursors per second, which is about 1% of a core, and a fifth of that after ten minutes without a push. A queue
 /// whose turn would come less than every 20 minutes is too large: its cursors are not read. A queue that is large only
@@ -54,8 +68,12 @@ const TAKE_BACKLOGS: &str = concat!(
        t.groups > 0 AS has_groups, q.paused_at IS NOT NULL AS is_paused, now() AS at, \
        CASE WHEN q.profile IS NOT NULL THEN (SELECT t.last_write_at FROM queen.queues o \
          WHERE o.profile ->> 'deadLetterQueue' = q.name COLLATE \"default\" AND (o.tenant = q.tenant) IS TRUE LIMIT 1) END AS redriven_at, \
-       t.oldest_pending_at + make_interval(secs => greatest(q.delayed_processing, q.window_buffer, 0)) AS deliverable_at \
-     FROM taken t, LATERAL (SELECT * FROM queen.queues WHERE id = t.queue_id OFFSET 0) q WHERE NOT q.fenced"
+       t.oldest_pending_at + make_interval(secs => greatest(q.delayed_processing, q.window_buffer, 0)) AS deliverable_at, \
+       t.is_too_large AND (q.max_concurrency_per_partition > 0 OR q.max_rate_per_partition > 0) AND EXISTS ( \
+         SELECT FROM generate_series(0, 3) ago, LATERAL (SELECT FROM queen.queue_minutes WHERE queue_id = q.id AND pop_messages > 0 \
+           AND bucket = date_trunc('minute', now()) - make_interval(mins => ago) LIMIT 1) m) AS is_limited, ",
+    expiry_columns!(),
+    " FROM taken t, LATERAL (SELECT * FROM queen.queues WHERE id = t.queue_id OFFSET 0) q WHERE NOT q.fenced"
 );
 
 /// A series of dead letters ends with a gap of an hour. Expired messages are no longer listed once their queue keeps
@@ -96,6 +114,15 @@ const COUNT_EXPIRIES: &str = "WITH taken AS (DELETE FROM queen.unread_expiries W
        FROM taken GROUP BY queue_id HAVING NOT bool_and(is_counted)) \
      SELECT coalesce(sum(messages), 0)::bigint FROM taken WHERE NOT is_counted";
 
+/// When a queue deletes messages that have not been consumed.
+#[derive(Clone, Copy, Debug, sqlx::FromRow)]
+pub struct Expiry {
+    #[sqlx(rename = "expiry_seconds")]
+    pub seconds: Option<f64>,
+    /// Whether that age is `maxWaitTimeSeconds`, and not `retentionSeconds`.
+    pub is_max_wait: bool,
+}
+
 /// A queue with pending messages.
 #[derive(Debug, sqlx::FromRow)]
 pub struct Backlog {
@@ -111,6 +138,10 @@ pub struct Backlog {
     pub is_too_large: bool,
     pub has_groups: bool,
     pub is_paused: bool,
+    /// Whether a queue that is too large has delivered messages under a limit per partition in the last minutes.
+    pub is_limited: bool,
+    #[sqlx(flatten)]
+    pub expiry: Expiry,
     /// When the oldest pending message could first be delivered.
     pub deliverable_at: Option<DateTime<Utc>>,
     /// If this is the dead-letter queue of an SQS queue, when it last received a message.

@@ -15,6 +15,7 @@ mod replays;
 mod search;
 mod shell_lines;
 mod state;
+mod waits;
 
 use regex::Regex;
 use serde_json::json;

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::harness::{BrokerProcess, Client, Database, Message, Pop, TestBroker};
 
 /// The problems of a queue, as their sorted kinds and severities.
-async fn problems(client: &Client, queue: &str) -> String {
+pub(super) async fn problems(client: &Client, queue: &str) -> String {
     let report = client.get("/api/v1/system/doctor").await.expect(200).json();
     let all = report["findings"].as_array().unwrap().iter().map(|finding| &finding["problem"]);
     let name = |problem: &Value| format!("{} {}", problem["kind"], problem["severity"]).replace('"', "");
@@ -14,19 +14,19 @@ async fn problems(client: &Client, queue: &str) -> String {
     names.join(", ")
 }
 
-async fn take(client: &Client, queue: &str) -> Message {
+pub(super) async fn take(client: &Client, queue: &str) -> Message {
     client.pop(&Pop::queue(queue).group("g").all().batch(1).lease(36_000).wait_ms(20_000)).await.messages.remove(0)
 }
 
 /// Creates a queue whose group has consumed before, with one pending job.
-async fn prepare(client: &Client, queue: &str, options: Value) {
+pub(super) async fn prepare(client: &Client, queue: &str, options: Value) {
     client.configure(queue, options).await;
     client.push_ids(queue, "p", ["done", "job"]).await;
     client.ack_one("g", take(client, queue).await.item("completed")).await;
 }
 
 /// Makes all leases this many seconds old.
-async fn backdate_leases(db: &Database, seconds: i64) {
+pub(super) async fn backdate_leases(db: &Database, seconds: i64) {
     let began = format!("{:012x}", chrono::Utc::now().timestamp_millis() - seconds * 1000);
     let sql = format!(
         "UPDATE queen.deliveries SET lease_id = ('{began}' || substr(lease_id::text, 14))::uuid;
@@ -113,5 +113,17 @@ async fn messages_that_conflation_has_skipped_do_not_wait_behind_a_long_job() {
     assert_eq!(problems(&broker, "q").await, "");
     broker.push_ids("q", "p", ["behind"]).await;
     broker.db.age_queue("q", 70).await;
+    assert_eq!(problems(&broker, "q").await, "long_job warning");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewals_do_not_hide_a_hung_job_that_holds_the_only_slot() {
+    let broker = TestBroker::start().await;
+    prepare(&broker, "q", json!({ "maxConcurrency": 1 })).await;
+    take(&broker, "q").await;
+    broker.push_ids("q", "other", ["waiting"]).await;
+    broker.db.age_queue("q", 700).await;
+    // The cursor's own time stays recent, as after the renewal of a batch whose size the broker chose.
+    backdate_leases(&broker.db, 660).await;
     assert_eq!(problems(&broker, "q").await, "long_job warning");
 }

@@ -4,4 +4,5 @@ mod figures;
 mod job_problems;
 mod label_values;
 mod problems;
+mod waits;
 mod watched_queues;

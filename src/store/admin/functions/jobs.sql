@@ -1,20 +1,24 @@
 -- Lists and changes the messages that are running or wait for a retry.
 
 -- Returns the messages that a group has received and not finished, from the offset `low` to `high` of one partition, in that order. A
--- message is `pending` if it only lost its lease together with another one. The planner inlines this function, so a LIMIT ends it early.
+-- message is `pending` if it only lost its lease together with another one, and `waiting` if it waits for earlier messages.
+-- The planner inlines this function, so a LIMIT ends it early.
 CREATE OR REPLACE FUNCTION queen.jobs_of_cursor(part bigint, stored_from bigint, stored_to bigint, reader int, reader_name text,
     conflates boolean, low bigint, high bigint)
 RETURNS TABLE (log_offset bigint, attempts int, failures int, lease_id uuid, due_at timestamptz, last_error bytea, state text, is_due boolean)
 LANGUAGE sql STABLE AS $$
-    SELECT j.*, coalesce(j.due_at <= statement_timestamp(), true)
+    SELECT j.*, coalesce(j.due_at <= statement_timestamp(), j.state <> 'waiting')
     FROM (SELECT *, greatest(committed + 1, stored_from) AS first, coalesce(batch_end, attempt_end) AS last,
                  queen.error_offset(last_error) AS failed
           FROM queen.log_consumers WHERE partition_id = part AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c
     CROSS JOIN LATERAL (
-        (SELECT log_offset, receives, failures, lease_id, due_at, last_error,
+        -- The stored due time of a message that was held back says nothing about its delivery.
+        (SELECT log_offset, receives, failures, lease_id, CASE WHEN is_waiting IS NOT TRUE THEN due_at END AS due_at, last_error,
              CASE WHEN lease_id IS NOT NULL AND due_at > statement_timestamp() THEN 'running'
+                  WHEN is_waiting AND log_offset - 1 > (SELECT queen.finished_to(part, reader, c.first - 1, c.handed_out)) THEN 'waiting'
+                  WHEN is_waiting THEN 'pending'
                   WHEN failures + expiries > 0 OR num_nonnulls(lease_id, last_error) > 0 OR due_at > statement_timestamp() THEN 'retrying'
-                  ELSE 'pending' END
+                  ELSE 'pending' END AS state
          FROM queen.deliveries d WHERE c.handed_out IS NOT NULL AND partition_id = part AND group_id = reader
              AND log_offset BETWEEN greatest(c.first, low) AND high
              AND (SELECT group_name = reader_name FROM queen.group_replays WHERE partition_id = part AND log_offset = d.log_offset) IS NOT FALSE
