@@ -1199,7 +1199,7 @@ BEGIN
         last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
         wait := date_part('epoch', coalesce(blocked_until, due) - at);
         IF slots IS NOT NULL THEN
-            IF slots = 0 AND (last > 0 OR wait <= 0) THEN
+            IF slots = 0 AND (last > 0 OR wait IS NOT NULL) THEN
                 last := 0;
                 wait := date_part('epoch', limited_until - at);
                 RETURN NEXT;
@@ -1474,7 +1474,7 @@ BEGIN
         kind := 'visited';
         last := least(greatest(visible - delivered, 0), slots);
         wait := date_part('epoch', least(due, visible_at) - visit.at);
-        IF slots = 0 AND (visible > delivered OR due <= visit.at) THEN
+        IF slots = 0 AND (visible > delivered OR due IS NOT NULL) THEN
             wait := date_part('epoch', limited_until - visit.at);
             RETURN NEXT;
             kind := 'limited';

@@ -206,7 +206,7 @@ BEGIN
         last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
         wait := date_part('epoch', coalesce(blocked_until, due) - at);
         IF slots IS NOT NULL THEN
-            IF slots = 0 AND (last > 0 OR wait <= 0) THEN
+            IF slots = 0 AND (last > 0 OR wait IS NOT NULL) THEN
                 last := 0;
                 wait := date_part('epoch', limited_until - at);
                 RETURN NEXT;

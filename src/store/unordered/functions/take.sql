@@ -201,7 +201,7 @@ BEGIN
         kind := 'visited';
         last := least(greatest(visible - delivered, 0), slots);
         wait := date_part('epoch', least(due, visible_at) - visit.at);
-        IF slots = 0 AND (visible > delivered OR due <= visit.at) THEN
+        IF slots = 0 AND (visible > delivered OR due IS NOT NULL) THEN
             wait := date_part('epoch', limited_until - visit.at);
             RETURN NEXT;
             kind := 'limited';
