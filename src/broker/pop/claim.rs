@@ -29,13 +29,10 @@ use crate::broker::ready::group::Readiness;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::Store;
-use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
+use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed, WINDOW_MESSAGES};
 
 /// The maximum number of partitions that a pop tries to lease in one statement.
 const CANDIDATES_MAX: i64 = 64;
-/// The queue option `windowBuffer` delays messages to form larger batches. Once a partition has this many messages
-/// waiting, they are delivered immediately. Queen MQ calls this setting `QUEEN_HOTLIST_WINDOW_BATCH`.
-const WINDOW_MESSAGES: i64 = 100;
 /// How often a long poll checks a paused queue, in case the notification that the queue was resumed is lost.
 pub(super) const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a pop waits before it retries a partition whose next message has reached `maxDeliveries` but could not be

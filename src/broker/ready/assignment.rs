@@ -18,8 +18,11 @@ use crate::broker::messages::appended::Appended;
 use crate::ids::{GroupId, PartitionId};
 use crate::store::notify::probes::Probed;
 
-/// The most partitions that one statement probes.
+/// The most partitions with recent events that one statement probes.
 const PROBES_MAX: usize = 4096;
+/// The most quiet partitions that it also probes. Those with a waiting follow-up may be as many again, because only a probe
+/// notices the ack that ends its wait on another broker.
+const QUIET_PROBES_MAX: usize = 100;
 /// The most unsent offers. The other brokers' probes find any further partitions.
 const OFFERS_MAX: usize = 20_000;
 
@@ -195,12 +198,29 @@ impl ReadyIndex {
 
     /// Selects the watched partitions that have gone unchecked for longest.
     pub fn begin_probes(&self) -> Probes {
-        let (now, mut probes) = (Instant::now(), Vec::new());
+        self.begin_probes_at(Instant::now())
+    }
+
+    pub(super) fn begin_probes_at(&self, now: Instant) -> Probes {
+        let (mut probes, mut quiet, mut awaited) = (Vec::new(), Vec::new(), Vec::new());
         for group in self.inner.groups.all() {
-            probes.extend(group.state().unprobed(now).map(|(since, partition)| (since, partition, group.clone())));
+            let unprobed: Vec<_> = group.state().unprobed(now).collect();
+            for (since, partition, is_quiet) in unprobed {
+                let list = match is_quiet {
+                    false => &mut probes,
+                    true if self.has_waiting(group.id, partition) => &mut awaited,
+                    true => &mut quiet,
+                };
+                list.push((since, partition, group.clone()));
+            }
         }
-        probes.sort_unstable_by_key(|(since, ..)| *since);
-        probes.truncate(PROBES_MAX);
+        for (list, most) in
+            [(&mut probes, PROBES_MAX), (&mut quiet, QUIET_PROBES_MAX), (&mut awaited, QUIET_PROBES_MAX)]
+        {
+            list.sort_unstable_by_key(|(since, ..)| *since);
+            list.truncate(most);
+        }
+        probes.extend(quiet.into_iter().chain(awaited));
         probes.iter().for_each(|(_, partition, group)| group.state().begin_probe(*partition, now));
         Probes(probes)
     }

@@ -59,7 +59,7 @@ impl ReadyIndex {
         release: Release,
     ) {
         let release = match release {
-            Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
+            Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max(false))),
             release => release,
         };
         // A blocked suspect goes first, or the released partition could take every turn.

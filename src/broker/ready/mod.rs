@@ -348,15 +348,21 @@ impl ReadyIndex {
         }
     }
 
-    /// Returns the longest time that a leased or delayed partition may go unchecked.
-    fn hold_max(&self) -> Duration {
-        self.recheck_interval() * if self.has_peers() { 1 } else { SINGLE_BROKER_FACTOR }
+    /// Returns the longest time that a leased or delayed partition may go unchecked. Other brokers shorten it only if
+    /// no probe would notice an early end, and only while that costs no more claims than a single broker may run.
+    fn hold_max(&self, is_probed: bool) -> Duration {
+        let shortest = HOLD_MAX * if is_probed || !self.has_peers() { SINGLE_BROKER_FACTOR } else { 1 };
+        shortest.max(self.time_to_recheck_all() * SINGLE_BROKER_FACTOR)
     }
 
     /// Returns `HOLD_MAX`, or longer if that many partitions are held that their checks would be too costly.
     fn recheck_interval(&self) -> Duration {
+        HOLD_MAX.max(self.time_to_recheck_all())
+    }
+
+    fn time_to_recheck_all(&self) -> Duration {
         let held = u32::try_from(self.inner.deadlines.lock().len()).unwrap_or(u32::MAX);
-        HOLD_MAX.max(HOLD_MAX.saturating_mul(held) / HOLD_CHECKS_MAX)
+        HOLD_MAX.saturating_mul(held) / HOLD_CHECKS_MAX
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::group::{Deadline, GroupState, Readiness};
-use super::{ReadyGroup, ReadyIndex, SINGLE_BROKER_FACTOR};
+use super::{ReadyGroup, ReadyIndex};
 use crate::broker::catalog::queues::Queue;
 use crate::ids::PartitionId;
 
@@ -36,13 +36,10 @@ impl Taken<'_> {
     pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) {
         self.partitions.retain(|p| *p != partition);
         let change = if self.index.has_peers() {
-            // Probes notice the end of a lease, so it needs no more claims than on a single broker.
-            let is_lease = !self.queue.options.ordered || matches!(verdict, Readiness::Hold { lease: Some(_), .. });
-            let is_probed = self.index.watch_hold(&self.group, partition, verdict) && is_lease;
-            let factor = if is_probed { SINGLE_BROKER_FACTOR } else { 1 };
-            self.index.offering(&self.group, partition, |state| self.settle_in(state, partition, verdict, factor))
+            let is_probed = self.index.watch_hold(&self.group, partition, verdict);
+            self.index.offering(&self.group, partition, |state| self.settle_in(state, partition, verdict, is_probed))
         } else {
-            self.settle_in(&mut self.group.state(), partition, verdict, 1)
+            self.settle_in(&mut self.group.state(), partition, verdict, false)
         };
         self.index.apply(&self.group, partition, change);
     }
@@ -52,7 +49,7 @@ impl Taken<'_> {
         state: &mut GroupState,
         partition: PartitionId,
         verdict: Readiness,
-        hold_factor: u32,
+        is_probed: bool,
     ) -> Option<Deadline> {
         // The hold depends on whether the queue's options have changed, and its limit on whether other brokers run.
         // Check both under the group's lock. A change after this check calls `reconsider`, which takes the same lock
@@ -60,7 +57,7 @@ impl Taken<'_> {
         let verdict = match verdict {
             Readiness::Hold { .. } if !self.index.inner.queues.is_current(&self.queue) => Readiness::Again,
             Readiness::Hold { until, more, eager, lease } => Readiness::Hold {
-                until: until.min(Instant::now() + self.index.hold_max() * hold_factor),
+                until: until.min(Instant::now() + self.index.hold_max(is_probed)),
                 more,
                 eager,
                 lease,

@@ -184,6 +184,24 @@ async fn pops_of_many_named_partitions_leave_nothing_behind() {
 }
 
 #[tokio::test]
+async fn partitions_that_stay_held_take_turns_in_the_probes_until_an_event() {
+    let index = index();
+    let group = index.entry(QUEUE, GROUP);
+    (0..1000).for_each(|id| group.state().note_arrival(PartitionId(id), false));
+    let probe = |round: u32| {
+        let probes = index.begin_probes_at(Instant::now() + HOUR * round);
+        let partitions: Vec<PartitionId> = probes.cursors().into_iter().map(|(_, partition)| partition).collect();
+        index.end_probes(probes, &vec![crate::store::notify::probes::Probed::Held; partitions.len()]);
+        partitions
+    };
+    assert_eq!(probe(1).len(), 1000);
+    let turns: Vec<PartitionId> = (2..12).flat_map(&probe).collect();
+    assert_eq!((turns.len(), turns.iter().collect::<std::collections::HashSet<_>>().len()), (1000, 1000));
+    group.state().note_arrival(turns[999], false);
+    assert!(probe(12).contains(&turns[999]));
+}
+
+#[tokio::test]
 async fn a_new_pop_does_not_rely_on_an_attempt_that_began_before_it() {
     let index = index();
     let state = index.partition(QUEUE, GROUP, P, true);

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::probes::{LOOK_AHEAD, Probed, probes};
 use crate::ids::{GroupId, PartitionId};
 use crate::store::error::{During, StoreError, StoreResult, Timed};
+use crate::store::pop::claims::WINDOW_MESSAGES;
 use crate::store::{Generation, Store};
 
 const CHANNEL: &str = "regent";
@@ -174,7 +175,7 @@ impl Store {
         let mut query = sqlx::query_as(sql).bind(me).bind(ids).bind(numbers).bind(age.as_secs_f64());
         if !cursors.is_empty() {
             let (groups, partitions): (Vec<i32>, Vec<i64>) = cursors.iter().map(|(group, id)| (group.0, id.0)).unzip();
-            query = query.bind(groups).bind(partitions).bind(LOOK_AHEAD.as_secs_f64());
+            query = query.bind(groups).bind(partitions).bind(LOOK_AHEAD.as_secs_f64()).bind(WINDOW_MESSAGES);
         }
         let (payloads, probed): (Vec<String>, Vec<Option<bool>>) =
             query.fetch_one(&self.claims).timed("reading notifications").await?;

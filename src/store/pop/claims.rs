@@ -23,6 +23,9 @@ use crate::store::statement::{PositionalRow, compact, positional_row, variant};
 /// A partition counts as stuck once the same message has been delivered this often. Deliveries that ended with a
 /// `failed` ack are not counted, because `retryLimit` covers them, and neither are those before a delay.
 pub const STUCK_DELIVERIES: i32 = 5;
+/// The queue option `windowBuffer` delays messages to form larger batches. Once a partition has this many messages
+/// waiting, they are delivered immediately. Queen MQ calls this setting `QUEEN_HOTLIST_WINDOW_BATCH`.
+pub const WINDOW_MESSAGES: i64 = 100;
 
 /// What one pop asks to lease. Several of these requests are served by one statement.
 #[derive(Clone, Debug)]

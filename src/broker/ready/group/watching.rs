@@ -1,7 +1,8 @@
 //! The partitions that a group watches while other brokers are running (`ready/assignment.rs`).
 //!
 //! A watched partition is probed twice a second. It can therefore be *deferred*: left out of the list, because another
-//! broker is expected to serve it. Only a probe that finds no unfinished message ends a watch.
+//! broker is expected to serve it. Only a probe that finds no unfinished message ends a watch. Many *quiet* partitions,
+//! which stay held without any event, take turns.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,8 @@ pub(super) struct Watch {
     since: Instant,
     /// Whether something has happened that the running probe may not see.
     is_touched: bool,
+    /// Whether the last probe found the partition held, and no message or lease has been reported since.
+    is_quiet: bool,
     /// Whether the other brokers expect this one to serve the partition.
     is_assigned: bool,
     /// The latest lease that this broker has granted.
@@ -33,7 +36,14 @@ impl GroupState {
         if self.watched.len() >= WATCHED_MAX && !self.watched.contains_key(&partition) {
             return None;
         }
-        let new = || Watch { since: Instant::now(), is_touched: true, is_assigned: false, lease: None, arrivals: 0 };
+        let new = || Watch {
+            since: Instant::now(),
+            is_touched: true,
+            is_quiet: false,
+            is_assigned: false,
+            lease: None,
+            arrivals: 0,
+        };
         let watch = self.watched.entry(partition).or_insert_with(new);
         watch.is_touched = true;
         Some(watch)
@@ -57,7 +67,7 @@ impl GroupState {
     pub fn note_arrival(&mut self, partition: PartitionId, is_assigned: bool) {
         let is_tracked = self.is_busy(partition) || self.queue.contains(partition);
         if let Some(watch) = self.watch(partition) {
-            watch.arrivals = watch.arrivals.saturating_add(1);
+            (watch.arrivals, watch.is_quiet) = (watch.arrivals.saturating_add(1), false);
             watch.is_assigned = is_assigned || watch.is_assigned && is_tracked;
         }
     }
@@ -65,7 +75,7 @@ impl GroupState {
     /// Records that the messages of a lease will be delivered again.
     pub fn note_returned(&mut self, partition: PartitionId, is_assigned: bool) {
         if let Some(watch) = self.watch(partition) {
-            (watch.arrivals, watch.is_assigned, watch.lease) = (1, is_assigned, None);
+            (watch.arrivals, watch.is_assigned, watch.lease, watch.is_quiet) = (1, is_assigned, None, false);
         }
     }
 
@@ -79,6 +89,7 @@ impl GroupState {
         let Some(watch) = self.watch(partition) else { return false };
         watch.lease = lease.or(watch.lease);
         watch.is_assigned |= lease.is_some();
+        watch.is_quiet &= lease.is_none();
         true
     }
 
@@ -87,7 +98,7 @@ impl GroupState {
         let Some(watch) = self.watched.get_mut(&partition) else { return false };
         // The first arrival led to the lease. That broker may hear of a further one only after the ack.
         let has_further = watch.arrivals > 1;
-        watch.arrivals = 0;
+        (watch.arrivals, watch.is_quiet) = (0, false);
         let is_foreign = watch.lease.is_none();
         if !is_foreign && watch.lease == ended {
             (watch.lease, watch.is_assigned) = (None, true);
@@ -135,10 +146,10 @@ impl GroupState {
         }
     }
 
-    /// Returns the partitions to probe, each with the time since which it has waited for that.
-    pub fn unprobed(&self, now: Instant) -> impl Iterator<Item = (Instant, PartitionId)> {
-        let all = self.watched.iter().map(|(partition, watch)| (watch.since, *partition));
-        all.filter(move |(since, _)| *since + HEAD_START <= now)
+    /// Returns the partitions to probe, each with the time since which it has waited for that, and whether it is quiet.
+    pub fn unprobed(&self, now: Instant) -> impl Iterator<Item = (Instant, PartitionId, bool)> {
+        let all = self.watched.iter().map(|(partition, watch)| (watch.since, *partition, watch.is_quiet));
+        all.filter(move |(since, ..)| *since + HEAD_START <= now)
     }
 
     pub fn begin_probe(&mut self, partition: PartitionId, now: Instant) {
@@ -148,7 +159,9 @@ impl GroupState {
     }
 
     pub fn end_probe(&mut self, partition: PartitionId, probed: Probed) -> Option<Deadline> {
-        let is_touched = self.watched.get(&partition)?.is_touched;
+        let watch = self.watched.get_mut(&partition)?;
+        let is_touched = watch.is_touched;
+        watch.is_quiet = probed == Probed::Held && !is_touched;
         let (entry, is_listed) = (self.entries.get(&partition).copied(), self.queue.contains(partition));
         match (probed, entry) {
             (Probed::Due, None) if is_listed => self.end_watch(partition),
