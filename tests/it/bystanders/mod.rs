@@ -5,6 +5,7 @@
 
 mod background;
 mod cost;
+mod customers;
 mod jobs;
 mod large_leases;
 mod locks;

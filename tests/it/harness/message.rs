@@ -22,6 +22,8 @@ pub struct Message {
     /// Present in a pop by label.
     pub queue: Option<String>,
     pub delivery_attempt: i64,
+    /// Present if the message has the header `queen-wait`.
+    pub dead_letters_before: Option<i64>,
     /// These are present with `details=true`.
     pub offset: Option<i64>,
     pub attempt: Option<i64>,

@@ -11,6 +11,7 @@ use tokio::process::Command;
 use super::{DEFAULT, LONG_MS, TENANT, as_tenant, assert_held, done, standing, step, try_push, with_tenants};
 use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually};
 use crate::transfer::{export, records, set_limits, store_window};
+use crate::unordered::copies::{check_copy, hold_jobs_back};
 
 /// An operator with the saved connections `a`, `b` and so on, and a tenant map.
 struct Operator {
@@ -383,4 +384,13 @@ async fn an_unordered_queue_moves_with_its_unfinished_messages() {
     move_with_late_change(&a, &b, acks).await;
     served(&b).await;
     assert_eq!(b.pop(&pop.batch(9).wait_ms(30_000)).await.ids(), ["held", "new"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_per_partition_and_waiting_jobs_move_with_their_tenant() {
+    let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);
+    hold_jobs_back(&a).await;
+    Operator::new(&[&a, &b], DEFAULT).run(["a", "b"], ROUTED, 0, "writes were held for").await;
+    served(&b).await;
+    check_copy(&b).await;
 }

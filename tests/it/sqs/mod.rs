@@ -2,6 +2,7 @@
 
 mod access;
 pub mod client;
+mod counts;
 mod faults;
 mod history;
 mod query;
@@ -33,6 +34,7 @@ tables! {
     fifo: Json;
     native: Json;
     limits: Json;
+    customers: Json;
     erasure: Json;
 }
 

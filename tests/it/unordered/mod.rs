@@ -1,20 +1,31 @@
-//! Job queues: `ordered: false`, batches that fit their lease, and the limits and pauses of groups.
+//! Job queues: `ordered: false`, batches that fit their lease, the limits and pauses of groups, the limits per partition, and
+//! jobs that wait for earlier ones.
 
 mod acks;
+pub mod copies;
 mod delivery;
+mod endings;
 mod failures;
 mod features;
 mod history;
 mod limits;
 mod pacing;
+mod partition_limits;
 mod removed_options;
 mod reports;
+mod waiting;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Client, Pop, Road, TestBroker, numbered};
+use crate::harness::{Client, Message, PATIENCE, Pop, Road, TestBroker, numbered};
 
 const GROUP: &str = "workers";
+/// A rate whose second message no test can wait for.
+const SLOW_RATE: f64 = 0.001;
+/// Registers a broker of release 0.5.0, which stays alive until its row is deleted.
+const OLDER_BROKER: &str = "
+    INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, knows_tenant_states, knows_job_queues)
+    VALUES (gen_random_uuid(), 'previous', now() + interval '1 hour', '0.5.0', true, true, true)";
 
 /// Starts a broker with the unordered queue `jobs`, which holds the messages `m0`, `m1` and so on.
 async fn jobs(count: usize, options: Value) -> TestBroker {
@@ -37,6 +48,45 @@ fn any() -> Pop {
 
 fn take(batch: i64) -> Pop {
     any().batch(batch)
+}
+
+/// An item of a push.
+pub fn job(queue: &str, partition: &str, id: &str) -> Value {
+    json!({ "queue": queue, "partition": partition, "transactionId": id, "payload": id })
+}
+
+/// An item that waits for the earlier messages of its partition.
+pub fn follow_up(queue: &str, partition: &str, id: &str) -> Value {
+    let mut item = job(queue, partition, id);
+    item["headers"] = json!({ "queen-wait": "earlier" });
+    item
+}
+
+/// Waits for these messages, in any order, and checks that a further pop gets none. Returns them in the order of `ids`.
+async fn receive_only(client: &Client, pop: &Pop, ids: &[&str]) -> Vec<Message> {
+    let (poll, mut messages) = (pop.clone().wait_ms(PATIENCE.as_millis() as i64), Vec::new());
+    while messages.len() < ids.len() {
+        let popped = client.pop(&poll).await;
+        if popped.is_empty() {
+            break;
+        }
+        messages.extend(popped.messages);
+    }
+    messages.extend(client.pop(pop).await.messages);
+    messages.sort_by_key(|message| ids.iter().position(|id| *id == message.transaction_id));
+    let received: Vec<&str> = messages.iter().map(|message| message.transaction_id.as_str()).collect();
+    assert_eq!(received, ids, "{}", pop.target());
+    messages
+}
+
+/// Acknowledges these messages, and leaves the rest of their leases alone.
+async fn settle(client: &Client, messages: &[Message], status: &str) {
+    for message in messages {
+        let mut item = message.item(status);
+        item["keepLease"] = true.into();
+        let result = client.ack_one(&message.consumer_group, item).await;
+        assert!(result.success && !result.noop, "{result:?}");
+    }
 }
 
 async fn complete(client: &Client, items: Vec<Value>) {

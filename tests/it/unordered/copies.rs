@@ -1,0 +1,54 @@
+//! Limits per partition and waiting jobs in an export. The test of a move shares the queues and their check.
+
+use serde_json::json;
+
+use super::{GROUP, OLDER_BROKER, SLOW_RATE, follow_up, job, receive_only, settle};
+use crate::harness::{Client, Pop, TestBroker};
+use crate::transfer::{export, import, run};
+
+fn pop(queue: &str) -> Pop {
+    Pop::queue(queue).group(GROUP).all().batch(9).lease(600)
+}
+
+/// Creates a full partition, one that has used up its rate, and two follow-ups, of which a pop has reached only the first.
+pub async fn hold_jobs_back(source: &Client) {
+    source.configure("slots", json!({ "ordered": false, "maxConcurrencyPerPartition": 2 })).await;
+    source.push_ids("slots", "p", ["a", "b", "c"]).await;
+    receive_only(source, &pop("slots"), &["a", "b"]).await;
+
+    source.configure("rate", json!({ "ordered": false, "maxRatePerPartition": SLOW_RATE })).await;
+    source.push_ids("rate", "p", ["a", "b", "c"]).await;
+    settle(source, &receive_only(source, &pop("rate"), &["a"]).await, "completed").await;
+
+    source.configure("batch", json!({ "ordered": false })).await;
+    let first = [job("batch", "p", "dead"), job("batch", "p", "slow"), follow_up("batch", "p", "held")];
+    source.push(json!(first)).await;
+    settle(source, &receive_only(source, &pop("batch"), &["dead", "slow"]).await[..1], "dlq").await;
+    source.push(json!([follow_up("batch", "p", "unseen")])).await;
+}
+
+/// Checks a copy of the queues of [`hold_jobs_back`]. It has their limits, but neither their leases nor their spent rate.
+pub async fn check_copy(target: &Client) {
+    settle(target, &receive_only(target, &pop("slots"), &["a", "b"]).await[..1], "completed").await;
+    receive_only(target, &pop("slots"), &["c"]).await;
+    receive_only(target, &pop("rate"), &["b"]).await;
+    for (id, attempt, letters) in [("slow", 2, None), ("held", 1, Some(1)), ("unseen", 1, Some(1))] {
+        let running = receive_only(target, &pop("batch"), &[id]).await;
+        assert_eq!((running[0].delivery_attempt, running[0].dead_letters_before), (attempt, letters), "{id}");
+        settle(target, &running, "completed").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_and_waiting_jobs_survive_an_export_but_are_kept_from_an_older_broker() {
+    let (source, target) = (TestBroker::start().await, TestBroker::start().await);
+    hold_jobs_back(&source).await;
+    target.db.execute(OLDER_BROKER).await;
+    for queue in ["slots", "rate", "batch"] {
+        let (_, error) = run(&target, 1, &["import"], export(&source, &[queue]).await.as_bytes()).await;
+        assert!(error.contains("previous"), "{queue}: {error}");
+    }
+    target.db.execute("DELETE FROM queen.brokers WHERE name = 'previous'").await;
+    import(&target, &[], &export(&source, &[]).await).await;
+    check_copy(&target).await;
+}
