@@ -2,6 +2,8 @@
 //! and brokers fail, pause and recover. The clients record every request and response. At the end the faults stop,
 //! every group consumes its backlog, and a checker compares the record with what is stored (invariants I1 to I13).
 //!
+//! `jobs` runs other clients and another checker under the same faults, for unordered queues.
+//!
 //! - `REGENT_IT_SEED=<seed>` repeats one history, although its timing may differ.
 //! - `REGENT_IT_SECONDS=<n>` keeps the test running for that long.
 //! - `REGENT_IT_EVENTS=<names>` selects operations, faults and settings.
@@ -11,6 +13,7 @@ mod clients;
 mod crossings;
 mod ending;
 mod identities;
+mod jobs;
 mod judge;
 mod log;
 mod operator;
@@ -71,11 +74,15 @@ async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
 
 /// Runs histories on one setup, starting with the seed `first`, until the time `end`. At least one history runs.
 /// Returns their number and the failed ones.
-async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
+async fn tell_many(
+    first: u64,
+    end: Instant,
+    history: &impl AsyncFn(&mut Stage, u64) -> Result<(), Broken>,
+) -> (usize, Vec<Broken>) {
     let (mut told, mut broken) = (0, Vec::new());
     let mut stage = Stage::set(first).await;
     for seed in (first..).step_by(STAGES as usize) {
-        let outcome = tell(&mut stage, seed).await;
+        let outcome = history(&mut stage, seed).await;
         told += 1;
         let is_late = Instant::now() >= end;
         if let Err(found) = outcome {
@@ -95,15 +102,20 @@ async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_fails_nothing_is_lost_doubled_or_left_waiting() {
-    run_stages(0, STAGES).await;
+    run_stages(0, STAGES, tell).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_brokers_survive_kills_and_lost_notifications() {
-    run_stages(THREE_BROKER_SEEDS, 3).await;
+    run_stages(THREE_BROKER_SEEDS, 3, tell).await;
 }
 
-async fn run_stages(lowest_seed: u64, stages: u64) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_brokers_keep_limits_priorities_and_the_order_of_waiting_jobs() {
+    run_stages(THREE_BROKER_SEEDS, 1, jobs::run).await;
+}
+
+async fn run_stages(lowest_seed: u64, stages: u64, history: impl AsyncFn(&mut Stage, u64) -> Result<(), Broken>) {
     let seconds = number("REGENT_IT_SECONDS");
     let (first, stages) = match (number("REGENT_IT_SEED"), seconds) {
         (Some(seed), _) => (seed, 1),
@@ -111,9 +123,9 @@ async fn run_stages(lowest_seed: u64, stages: u64) {
         // By default, run one fixed seed on each setup.
         (None, None) => (lowest_seed, stages),
     };
-    let end = Instant::now() + Duration::from_secs(seconds.filter(|_| stages > 1).unwrap_or(0));
+    let end = Instant::now() + Duration::from_secs(seconds.filter(|_| number("REGENT_IT_SEED").is_none()).unwrap_or(0));
     let (told, broken): (Vec<usize>, Vec<Vec<Broken>>) =
-        join_all((first..first + stages).map(|first| tell_many(first, end))).await.into_iter().unzip();
+        join_all((first..first + stages).map(|first| tell_many(first, end, &history))).await.into_iter().unzip();
     let (told, broken): (usize, Vec<Broken>) = (told.iter().sum(), broken.into_iter().flatten().collect());
     println!("{told} histories from seed {first}, {} broken", broken.len());
     let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();

@@ -1,12 +1,15 @@
-//! Random histories on an unordered queue, with broker kills and crossings. Deliveries, acks, lag and dead letters must match a model,
-//! and a waiting worker must receive a message whenever one is ready. A failure prints its seed and its steps.
+//! Random histories on an unordered queue, with a limit per partition, jobs that wait for earlier ones, broker kills and crossings.
+//! Deliveries, acks, lag and dead letters must match a model, and a waiting worker must receive a message whenever one is ready. A
+//! failure prints its seed and its steps.
 
 mod model;
 mod ops;
 
 use futures_util::future::join_all;
+use proptest::prelude::{Just, prop_oneof};
 use serde_json::{Value, json};
 
+use super::{follow_up, job};
 use crate::ack::history::model::Status;
 use crate::erasure::{delete, path_of};
 use crate::harness::crossings::{DELIVERY_LIMIT, Deployment};
@@ -44,7 +47,7 @@ impl<'a> Run<'a> {
 
     async fn apply(&mut self, op: &Op) {
         match op {
-            Op::Push { partition, count } => self.push(*partition, *count).await,
+            Op::Push { partition, count, last_waits } => self.push(*partition, *count, *last_waits).await,
             Op::Pop { group, batch, workers } => self.pop(*group, *batch, *workers).await,
             Op::WaitDuring(group, op) => self.wait_during(*group, op).await,
             Op::Ack(ack) => self.ack(ack).await,
@@ -113,7 +116,7 @@ impl<'a> Run<'a> {
                 deployment.correct_clock().await;
             }
             Crossing::LateCommit(status) => {
-                self.push(0, 2).await;
+                self.make_ready(0, 2).await;
                 self.take_all(0).await;
                 self.ack(&Ack {
                     nth_last: 0,
@@ -125,7 +128,7 @@ impl<'a> Run<'a> {
                 .await;
             }
             Crossing::LateSqlAck(ack) => {
-                self.push(0, 2).await;
+                self.make_ready(0, 2).await;
                 self.take_all(0).await;
                 let stall = deployment.stall_staging().await;
                 self.ack(&Ack { nth_last: 0, via: Via::Sql, ..ack.clone() }).await;
@@ -136,11 +139,29 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn push(&mut self, partition: usize, count: usize) {
-        let ids = numbered("m", self.pushed..self.pushed + count);
+    async fn push(&mut self, partition: usize, count: usize, last_waits: bool) {
+        let mut items = Vec::new();
+        for (nth, id) in numbered("m", self.pushed..self.pushed + count).iter().enumerate() {
+            let waits = last_waits && nth + 1 == count;
+            let item = if waits { follow_up } else { job };
+            items.push(item(&self.queue, &format!("p{partition}"), id));
+            self.model.push(partition, id, waits);
+        }
         self.pushed += count;
-        self.client(0).push_ids(&self.queue, &format!("p{partition}"), &ids).await;
-        ids.iter().for_each(|id| self.model.push(partition, id));
+        let results = self.client(0).push(items.into()).await;
+        assert!(results.iter().all(|result| result.status == "queued"), "{results:?}");
+    }
+
+    /// Pushes messages to the first partition, after freeing one of its slots if the group has none there.
+    async fn make_ready(&mut self, group: usize, count: usize) {
+        if self.model.free_slots(group, 0) == 0 {
+            let mut delivered = self.pops.iter().flat_map(|(_, popped)| &popped.messages);
+            let running = delivered.find(|message| message.partition == "p0" && self.model.is_leased(group, message));
+            let running = running.unwrap().clone();
+            assert!(self.client(0).ack_one(GROUPS[group], running.item("completed")).await.success);
+            self.model.ack(group, &[(running, Status::Completed)], None, false);
+        }
+        self.push(0, count, false).await;
     }
 
     fn request(&self, group: usize, batch: usize) -> Pop {
@@ -150,7 +171,7 @@ impl<'a> Run<'a> {
 
     /// Only as many workers wait as are sure to get a message. If none is ready, a pop must return nothing.
     async fn pop(&mut self, group: usize, batch: usize, workers: usize) {
-        let (ready, pop) = (self.model.ready(group).len(), self.request(group, batch));
+        let (ready, pop) = (self.model.deliverable(group), self.request(group, batch));
         if ready == 0 {
             let popped = self.client(0).pop(&pop).await;
             assert!(popped.is_empty(), "group {group} received {:?}, although nothing is ready", popped.ids());
@@ -184,7 +205,7 @@ impl<'a> Run<'a> {
         self.compare().await;
         Box::pin(self.apply(op)).await;
         if self.model.ready(group).is_empty() {
-            self.push(0, 1).await;
+            self.make_ready(group, 1).await;
         }
         let popped = tokio::time::timeout(DELIVERY_LIMIT, poll).await.map(Result::unwrap).unwrap_or_default();
         self.receive(group, popped);
@@ -242,7 +263,7 @@ impl<'a> Run<'a> {
         let response = self.client(0).post_json("/api/v1/transaction", &json!({ "operations": operations })).await;
         assert_eq!(response.json()["success"], commits, "transaction: {}", response.text);
         if commits {
-            self.model.push(1, &id);
+            self.model.push(1, &id, false);
         }
     }
 
@@ -338,6 +359,8 @@ impl<'a> Run<'a> {
                 listed.insert(job["transactionId"].as_str().unwrap().to_owned(), (is_running, error));
             }
         }
+        // A long poll may lease a waiting message for a moment, to read its header.
+        listed.retain(|id, _| !self.model.is_waiting(group, id));
         assert_eq!(listed, self.model.listed(group), "the jobs of group {group}");
     }
 
@@ -363,23 +386,29 @@ impl<'a> Run<'a> {
 }
 
 async fn play(deployment: &Deployment, seed: u64) -> Result<(), String> {
-    let history = (0i64..3, 0i64..2, proptest::collection::vec(ops::op(), 40..70));
-    let (retry_limit, retry_hours, ops) = draw(seed, &history);
-    let (queue, model) = (format!("jobs{seed}"), Model::new(retry_limit, retry_hours));
-    let options = json!({ "ordered": false, "retryLimit": retry_limit, "retryDelay": seconds(retry_hours) * 1000 });
+    let slots = prop_oneof![1 => Just(0usize), 1 => 1usize..6];
+    let history = (0i64..3, 0i64..2, slots, proptest::collection::vec(ops::op(), 40..70));
+    let (retry_limit, retry_hours, slots, ops) = draw(seed, &history);
+    let (queue, model) = (format!("jobs{seed}"), Model::new(retry_limit, retry_hours, slots));
+    let options = json!({
+        "ordered": false,
+        "retryLimit": retry_limit,
+        "retryDelay": seconds(retry_hours) * 1000,
+        "maxConcurrencyPerPartition": slots,
+    });
     println!("{queue} has {options}");
     deployment.clients()[0].configure(&queue, options).await;
     let mut run = Run { deployment, queue, model, pops: Vec::new(), pushed: 0, steps: 0 };
     for group in 0..GROUPS.len() {
         run.take_all(group).await;
     }
-    run.push(0, 5).await;
+    run.push(0, 5, true).await;
     run.run(&ops).await;
     // End with each kind of erasure, so that every seed covers them.
-    run.push(0, 2).await;
+    run.push(0, 2, false).await;
     run.run(&[Op::Remove(0), Op::Erase(Some(1))]).await;
     run.finish().await;
-    run.push(1, 2).await;
+    run.push(1, 2, false).await;
     run.run(&[Op::Erase(None)]).await;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The state of every message for every group, written from `docs/jobs.md`. A pop may deliver any message that is ready.
+//! The state of every message for every group, written from `docs/jobs.md`. A pop may deliver any message that is ready: it is
+//! due, its partition has a free slot, and it waits for no earlier message.
 //!
 //! Time passes in whole hours. Leases and delays end at the half hour, so neither real time nor a clock jump ends one.
 
@@ -33,40 +34,93 @@ struct Job {
     last_error: Option<String>,
 }
 
+#[derive(Clone, Debug)]
+struct Stored {
+    partition: usize,
+    /// Orders the messages of a partition as their offsets do.
+    position: usize,
+    /// The transaction id of the first push, which a replay keeps.
+    original: String,
+    /// Whether it has the header `queen-wait`.
+    waits: bool,
+    is_removed: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     retry_limit: i64,
     retry_hours: i64,
+    /// `maxConcurrencyPerPartition`, or 0.
+    slots: usize,
     now: i64,
     /// For each group, by transaction id.
     jobs: [BTreeMap<String, Job>; 2],
     /// The group, transaction id and retry count of each dead letter, sorted.
     letters: Vec<(usize, String, i64)>,
-    /// The partition and the original transaction id of every message, and whether it was removed.
-    stored: BTreeMap<String, (usize, String, bool)>,
+    /// Every message, by transaction id.
+    stored: BTreeMap<String, Stored>,
+    last_position: usize,
 }
 
 impl Model {
-    pub fn new(retry_limit: i64, retry_hours: i64) -> Model {
-        Model { retry_limit, retry_hours, ..Model::default() }
+    pub fn new(retry_limit: i64, retry_hours: i64, slots: usize) -> Model {
+        Model { retry_limit, retry_hours, slots, ..Model::default() }
     }
 
-    pub fn push(&mut self, partition: usize, id: &str) {
-        self.stored.insert(id.to_owned(), (partition, id.to_owned(), false));
-        for jobs in &mut self.jobs {
-            jobs.insert(id.to_owned(), Job::default());
+    pub fn push(&mut self, partition: usize, id: &str, waits: bool) {
+        self.append(id, Stored { partition, position: 0, original: id.to_owned(), waits, is_removed: false }, None);
+    }
+
+    fn append(&mut self, id: &str, message: Stored, only_group: Option<usize>) {
+        self.last_position += 1;
+        self.stored.insert(id.to_owned(), Stored { position: self.last_position, ..message });
+        for group in (0..GROUPS.len()).filter(|group| only_group.is_none_or(|only| only == *group)) {
+            self.jobs[group].insert(id.to_owned(), Job::default());
         }
     }
 
+    fn precedes(&self, earlier: &str, later: &str) -> bool {
+        let (earlier, later) = (&self.stored[earlier], &self.stored[later]);
+        earlier.partition == later.partition && earlier.position < later.position
+    }
+
+    pub fn is_waiting(&self, group: usize, id: &str) -> bool {
+        self.stored.get(id).is_some_and(|message| message.waits)
+            && self.jobs[group].iter().any(|(other, job)| !job.is_finished && self.precedes(other, id))
+    }
+
+    pub fn free_slots(&self, group: usize, partition: usize) -> usize {
+        let leased = self.jobs[group].iter().filter(|(_, job)| job.lease.is_some());
+        let running = leased.filter(|(id, _)| self.stored[*id].partition == partition).count();
+        if self.slots == 0 { usize::MAX } else { self.slots - running }
+    }
+
     pub fn ready(&self, group: usize) -> Vec<String> {
-        let ready = self.jobs[group].iter().filter(|(_, job)| !job.is_finished && job.due <= self.now);
-        ready.map(|(id, _)| id.clone()).collect()
+        let due = self.jobs[group].iter().filter(|(_, job)| !job.is_finished && job.due <= self.now);
+        let has_slot = |id: &str| self.free_slots(group, self.stored[id].partition) > 0;
+        due.map(|(id, _)| id.clone()).filter(|id| has_slot(id) && !self.is_waiting(group, id)).collect()
+    }
+
+    /// How many of the ready messages can be leased together.
+    pub fn deliverable(&self, group: usize) -> usize {
+        let mut by_partition: BTreeMap<usize, usize> = BTreeMap::new();
+        self.ready(group).iter().for_each(|id| *by_partition.entry(self.stored[id].partition).or_default() += 1);
+        by_partition.into_iter().map(|(partition, ready)| ready.min(self.free_slots(group, partition))).sum()
     }
 
     /// Checks a delivered message, and leases it for an hour.
     pub fn deliver(&mut self, group: usize, message: &Message, batch: usize) {
         let id = &message.transaction_id;
+        assert!(!self.is_waiting(group, id), "group {group} received {id} before it had finished the earlier messages");
+        assert_ne!(
+            self.stored.get(id).map(|stored| self.free_slots(group, stored.partition)),
+            Some(0),
+            "slots for {id}"
+        );
         assert!(self.ready(group).contains(id), "group {group} received {id}, which is {:?}", self.jobs[group].get(id));
+        let letters = self.letters.iter().filter(|(owner, dead, _)| *owner == group && self.precedes(dead, id));
+        let expected = self.stored[id].waits.then(|| letters.count() as i64);
+        assert_eq!(message.dead_letters_before, expected, "deadLettersBefore of {id}");
         let job = self.jobs[group].get_mut(id).unwrap();
         job.expiries += i64::from(std::mem::take(&mut job.has_expired));
         let goes_alone = job.failures + job.expiries >= 2 || job.attempts > 0 && job.failures >= self.retry_limit;
@@ -101,9 +155,9 @@ impl Model {
         }
         self.letters.sort();
         for (message, _) in acks.iter().filter(|(_, status)| *status != Status::Completed && !keeps_lease) {
-            let partition = self.stored[&message.transaction_id].0;
+            let partition = self.stored[&message.transaction_id].partition;
             for (id, job) in &mut self.jobs[group] {
-                if job.lease.as_ref() == Some(&message.lease_id) && self.stored[id].0 == partition {
+                if job.lease.as_ref() == Some(&message.lease_id) && self.stored[id].partition == partition {
                     (job.lease, job.due, job.attempts) = (None, 0, job.attempts - 1);
                 }
             }
@@ -152,39 +206,33 @@ impl Model {
 
     pub fn replay(&mut self, nth: usize, id: &str, is_for_one: bool) {
         let (group, source, _) = self.letters.remove(nth);
-        let origin = self.stored[&source].clone();
-        if is_for_one {
-            self.jobs[group].insert(id.to_owned(), Job::default());
-        } else {
-            self.push(origin.0, id);
-        }
-        self.stored.insert(id.to_owned(), origin);
+        self.append(id, self.stored[&source].clone(), is_for_one.then_some(group));
     }
 
     pub fn erase(&mut self, only: Option<usize>) {
-        self.stored.retain(|_, (partition, ..)| only.is_some_and(|only| only != *partition));
+        self.stored.retain(|_, message| only.is_some_and(|only| only != message.partition));
         self.forget_erased();
     }
 
     /// Removes a message with its replayed copies, and returns its partition and id.
     pub fn remove(&mut self, nth: usize) -> Option<(usize, String)> {
-        let (partition, id, _) = self.stored.values().filter(|(.., is_removed)| !is_removed).cycle().nth(nth)?.clone();
-        self.stored.values_mut().for_each(|(_, original, is_removed)| *is_removed |= *original == id);
+        let chosen = self.stored.values().filter(|message| !message.is_removed).cycle().nth(nth)?.clone();
+        self.stored.values_mut().for_each(|message| message.is_removed |= message.original == chosen.original);
         self.forget_erased();
-        Some((partition, id))
+        Some((chosen.partition, chosen.original))
     }
 
     /// A removed message stays with its consumer until the lease ends.
     fn forget_erased(&mut self) {
         let is_kept =
-            |id: &String, is_leased: bool| self.stored.get(id).is_some_and(|(.., is_removed)| !is_removed || is_leased);
+            |id: &String, is_leased: bool| self.stored.get(id).is_some_and(|message| !message.is_removed || is_leased);
         self.jobs.iter_mut().for_each(|jobs| jobs.retain(|id, job| is_kept(id, job.lease.is_some())));
         self.letters.retain(|(_, id, _)| is_kept(id, false));
     }
 
     /// The messages that are running or have an error, each with whether it is running and its last error.
     pub fn listed(&self, group: usize) -> BTreeMap<String, (bool, Option<String>)> {
-        let open = self.jobs[group].iter().filter(|(id, job)| !job.is_finished && !self.stored[*id].2);
+        let open = self.jobs[group].iter().filter(|(id, job)| !job.is_finished && !self.stored[*id].is_removed);
         let listed = open.filter(|(_, job)| job.lease.is_some() || job.last_error.is_some());
         listed.map(|(id, job)| (id.clone(), (job.lease.is_some(), job.last_error.clone()))).collect()
     }
@@ -199,7 +247,7 @@ impl Model {
             self.letters.push((group, id.clone(), (job.failures - i64::from(lease.is_none())).max(0)));
             self.letters.sort();
         }
-        Some((self.stored[&id].0, id))
+        Some((self.stored[&id].partition, id))
     }
 
     pub fn letters(&self) -> &[(usize, String, i64)] {

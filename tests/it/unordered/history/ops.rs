@@ -10,6 +10,8 @@ pub enum Op {
     Push {
         partition: usize,
         count: usize,
+        /// Whether the last message waits for the earlier ones of its partition.
+        last_waits: bool,
     },
     /// Up to `workers` workers pop concurrently.
     Pop {
@@ -95,7 +97,8 @@ fn ack() -> impl Strategy<Value = Ack> {
 /// A step that may make messages ready.
 fn change() -> impl Strategy<Value = Op> {
     prop_oneof![
-        5 => (0usize..2, 1usize..8).prop_map(|(partition, count)| Op::Push { partition, count }),
+        5 => (0usize..2, 1usize..8, prop::bool::weighted(0.4))
+            .prop_map(|(partition, count, last_waits)| Op::Push { partition, count, last_waits }),
         12 => ack().prop_map(Op::Ack),
         2 => Just(Op::PassHour),
         3 => (0..GROUPS.len(), 0usize..20, any::<bool>()).prop_map(|(group, nth, gives_up)| Op::ChangeJob { group, nth, gives_up }),
