@@ -28,10 +28,12 @@ pub enum Violation {
     WronglyRefused,
     /// Delivered, and not acknowledged when the drain ended.
     Unsettled,
+    /// More messages of one partition were leased together than its limit allows.
+    OverLimit,
 }
 
 impl Violation {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Lost,
         Self::Duplicated,
         Self::OutOfOrder,
@@ -43,5 +45,6 @@ impl Violation {
         Self::WrongOffset,
         Self::WronglyRefused,
         Self::Unsettled,
+        Self::OverLimit,
     ];
 }

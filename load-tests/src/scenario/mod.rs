@@ -7,6 +7,7 @@ mod chaos;
 mod compare;
 mod dense;
 mod fanout;
+mod flood;
 mod million;
 mod open_transaction;
 mod ordinary;
@@ -30,6 +31,7 @@ use crate::report::{Report, write_json};
 use crate::round_robin;
 use crate::run::{Layout, Traffic};
 use compare::CompareArgs;
+use flood::FloodArgs;
 use open_transaction::OpenTransactionArgs;
 use steady::SteadyArgs;
 
@@ -50,6 +52,8 @@ pub enum Scenario {
     Parked(ParkedArgs),
     /// Several groups over one queue.
     Fanout(FanoutArgs),
+    /// One of 100,000 customers floods a queue with a limit per partition. Compares the other customers' latency before and during it.
+    Flood(FloodArgs),
     /// Consume, forward in a transaction, consume again.
     Relay,
     /// Run another scenario for hours, and print its progress.
@@ -91,6 +95,7 @@ pub async fn execute(scenario: &Scenario, common: &Common) -> Result<bool> {
         Scenario::Chaos(args) => ("chaos", serde_json::to_value(args)?, vec![chaos::execute(common, args).await?]),
         Scenario::RoundRobin(args) => return round_robin::serve(args, &common.identity()).await.map(|()| true),
         Scenario::OpenTransaction(args) => return open_transaction::execute(common, args).await,
+        Scenario::Flood(args) => return flood::execute(common, args).await,
         Scenario::Compare(args) => return compare::execute(common, args).await.map(|()| true),
         Scenario::State(args) => return state::execute(common, args).await,
     };
