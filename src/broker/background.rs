@@ -14,6 +14,7 @@ use crate::broker::statistics::consumers::REPORT_INTERVAL;
 use crate::broker::{sqs, staged};
 use crate::pinning;
 use crate::store::database::silence;
+use crate::store::survey;
 use crate::supervisor::Supervisor;
 
 /// The interval of the background cleanup tasks.
@@ -68,6 +69,7 @@ impl Broker {
         supervisor.repeat("consumer_reports", REPORT_INTERVAL, &handles, |(ack, store, ready, id)| async move {
             ack.consumers().report(&store, &ready, id).await
         });
+        supervisor.repeat("survey", survey::INTERVAL, &self.store, |store| async move { store.survey().await });
         supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
         self.problems.work(supervisor);
         supervisor.repeat("erasures", super::erasure::RESUME_INTERVAL, &self.eraser, |eraser| async move {

@@ -56,6 +56,10 @@ impl QueueExpiry {
     }
 
     async fn report_group_uses(&self) -> BrokerResult<()> {
+        let was_used = self.expires_letters.load(Ordering::Relaxed) || self.expires_groups.load(Ordering::Relaxed);
+        if !was_used && !self.store.has_work(INTERVAL, |survey| survey.has_expiry_options).await {
+            return Ok(());
+        }
         let expiring = self.store.expiring().await?;
         self.expires_letters.store(expiring.letters, Ordering::Relaxed);
         self.expires_groups.store(expiring.groups, Ordering::Relaxed);

@@ -117,7 +117,7 @@ pub struct KeyPage {
 pub type KeyChange<'a> = (TenantId, &'a KeyName, KeyAddress, Option<&'a KeyRow>);
 
 /// The backlog of the background tasks that purge keys and fire timers. The counts are capped.
-#[derive(Clone, Copy, Debug, sqlx::FromRow)]
+#[derive(Clone, Copy, Debug, Default, sqlx::FromRow)]
 pub struct Overdue {
     /// Expired keys that have not been purged yet.
     pub keys: i64,

@@ -5,7 +5,7 @@
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
 //! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
-//! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
+//! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `survey`, `pool_sizes`. The statements of push,
 //! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`. The `functions` folders hold the source of the
 //! database's functions, which `make migration` copies into a migration (`CONTRIBUTING.md`).
 //!
@@ -120,6 +120,7 @@ pub mod staged_timers;
 mod statement;
 pub mod statistics;
 pub mod streams;
+pub mod survey;
 pub mod tenant_states;
 #[cfg(test)]
 mod tests;
@@ -132,6 +133,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
 
+use tokio::sync::watch;
+use tokio::time::Instant;
+
 use crate::ids::IdSpace;
 use crate::store::database::connection::{Connection, Transaction};
 pub use crate::store::database::generation::Generation;
@@ -140,6 +144,7 @@ use error::Timed;
 pub use error::{StoreError, StoreResult};
 use messages::created::CreatedPartitions;
 use row_addresses::RowAddresses;
+use survey::Survey;
 
 /// Ends a `WHERE` clause with the equivalent of `$column = $value`, written as a backward index scan for one row.
 /// `$column` must be the last column of the index.
@@ -183,6 +188,7 @@ pub struct Store {
     addresses: RowAddresses,
     created: CreatedPartitions,
     has_old_versions: Arc<AtomicBool>,
+    latest_survey: watch::Sender<Option<(Instant, Survey)>>,
     wal_budget: Arc<AtomicI64>,
     copy_budget: Arc<AtomicI64>,
 }
@@ -204,6 +210,7 @@ impl Store {
             addresses: RowAddresses::default(),
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
+            latest_survey: watch::Sender::default(),
             wal_budget: Arc::default(),
             copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
         })
@@ -226,6 +233,7 @@ impl Store {
             addresses: RowAddresses::default(),
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
+            latest_survey: watch::Sender::default(),
             wal_budget: Arc::default(),
             copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
         }

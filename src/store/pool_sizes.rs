@@ -27,12 +27,14 @@ impl Store {
     async fn fit(&self, is_booting: bool) -> StoreResult<()> {
         // At the limit, a pool that has no connection cannot get one until the other pool shrinks.
         let pool = if self.claims.size().0 > 0 { &self.claims } else { &self.pool };
-        let registered: i64 = sqlx::query_scalar(
-            "SELECT count(*) FROM queen.brokers WHERE last_seen > clock_timestamp() - interval '10 seconds'",
-        )
-        .fetch_one(pool)
-        .timed("database report")
-        .await?;
+        let registered: i64 = match self.recent_survey() {
+            Some(survey) => survey.brokers,
+            None => {
+                let sql =
+                    "SELECT count(*) FROM queen.brokers WHERE last_seen > clock_timestamp() - interval '10 seconds'";
+                sqlx::query_scalar(sql).fetch_one(pool).timed("database report").await?
+            }
+        };
         let (check, brokers) = (self.check_on(pool).await?, registered + i64::from(is_booting));
         let available = if is_booting { i64::MAX } else { check.pooled_available(self.pool_size().0) };
         let configured = (self.pool.limits().connections, self.claims.limits().connections);

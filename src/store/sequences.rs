@@ -37,6 +37,15 @@ const VERSIONS_PER_MS_MAX: u128 = 100;
 /// How long a new connection waits for another one to skip the lost values. That one's server may be dead.
 const SKIP_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// Selects the latest value of [`VERSIONS`], or no row if it cannot be read.
+macro_rules! latest_version {
+    () => {
+        "SELECT coalesce(pg_sequence_last_value(s), 0) FROM to_regclass('queen.kv_versions') s \
+         WHERE has_sequence_privilege(s, 'SELECT, USAGE') AND NOT pg_is_in_recovery()"
+    };
+}
+pub(in crate::store) use latest_version;
+
 /// What one broker knows about the sequences.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Sequences {
@@ -75,21 +84,23 @@ impl Sequences {
         Ok(())
     }
 
-    /// Remembers the latest key version, in case a failover or restore sets the sequence back.
-    pub(in crate::store) async fn note_version(&self, executor: impl PgExecutor<'_>) -> Result<(), Error> {
+    pub(in crate::store) async fn read_version(&self, executor: impl PgExecutor<'_>) -> Result<(), Error> {
         let read_at = Instant::now();
-        let version: Option<i64> = sqlx::query_scalar(
-            "SELECT coalesce(pg_sequence_last_value(s), 0) FROM to_regclass($1) s \
-             WHERE has_sequence_privilege(s, 'SELECT, USAGE') AND NOT pg_is_in_recovery()",
-        )
-        .bind(VERSIONS)
-        .fetch_optional(executor)
-        .await?;
+        self.note_version(sqlx::query_scalar(latest_version!()).fetch_optional(executor).await?, read_at);
+        Ok(())
+    }
+
+    /// Remembers a result of `latest_version!`, in case a failover or restore sets the sequence back.
+    pub(in crate::store) fn note_version(&self, version: Option<i64>, read_at: Instant) {
         if let Some(version) = version {
             let mut seen = self.seen.lock();
             *seen = Some((seen.map_or(version, |(highest, _)| highest.max(version)), read_at));
         }
-        Ok(())
+    }
+
+    /// The time since a version was last read.
+    pub(in crate::store) fn version_age(&self) -> Duration {
+        self.seen.lock().map_or(Duration::MAX, |(_, read_at)| read_at.elapsed())
     }
 
     /// Skips the partition ids and key versions that lost commits may have used. Clients still hold them, in messages to
@@ -106,7 +117,7 @@ impl Sequences {
              WHERE has_sequence_privilege(s, 'UPDATE') AND NOT current_setting('transaction_read_only')::boolean"
         );
         connection.execute(AssertSqlSafe(sql)).await?;
-        self.note_version(connection).await
+        self.read_version(connection).await
     }
 }
 

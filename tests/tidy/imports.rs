@@ -13,7 +13,7 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
-         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics problems inspect erasure admin notify transfer clock pool_sizes",
+         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics problems inspect erasure admin notify transfer clock survey pool_sizes",
     ),
     (
         "src/broker",

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use chrono::Utc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -190,27 +191,33 @@ impl Maintenance {
     /// Saves local mode changes, then loads all modes from the database. The loaded values are discarded if a mode was
     /// changed on this broker in the meantime.
     pub async fn refresh(&self) -> StoreResult<()> {
+        self.reload().await.map(drop)
+    }
+
+    /// Implements [`Maintenance::refresh`], and returns whether the tenant states must be reloaded too.
+    async fn reload(&self) -> StoreResult<bool> {
         self.write(true).await?;
         let (before, begun, pending) = {
             let mut unwritten = self.inner.unwritten.lock();
             unwritten.reads += 1;
             (unwritten.changes, unwritten.reads, unwritten.values)
         };
-        let asked_at = Instant::now();
-        let (values, evicted_to) = self.inner.store.switches(&MODES.map(|(_, key, _)| key)).await?;
-        self.inner.segments.apply_eviction(evicted_to, asked_at);
+        let (asked_at, sent) = (Instant::now(), Utc::now());
+        let read = self.inner.store.switches(&MODES.map(|(_, key, _)| key), self.inner.tenants.spool_row()).await?;
+        self.inner.spool.clock().observe(asked_at, sent, read.clock);
+        self.inner.segments.apply_eviction(read.evicted_to, asked_at);
         let mut unwritten = self.inner.unwritten.lock();
         // A read that finishes after a newer read may hold outdated values.
         if unwritten.changes == before && unwritten.applied < begun {
             unwritten.applied = begun;
-            for ((mode, _, when_on), value) in MODES.iter().zip(values) {
+            for ((mode, _, when_on), value) in MODES.iter().zip(read.enabled) {
                 // Keep a local change that was unsaved when the query began, because `value` may predate it.
                 if pending[*mode as usize].is_none() {
                     self.apply(*mode, value == Some(*when_on));
                 }
             }
         }
-        Ok(())
+        Ok(!read.are_tenants_settled || self.inner.tenants.has_states())
     }
 
     /// Reloads the maintenance modes and tenant states until `stop` is cancelled. It does so periodically, and whenever
@@ -219,9 +226,9 @@ impl Maintenance {
         let rounds = self.inner.peers.switch_rounds();
         while stop.run_until_cancelled(tokio::time::timeout(POLL_INTERVAL, rounds.wait_for_request())).await.is_some() {
             let questions = rounds.take_requests();
-            let read = match self.refresh().await {
-                Ok(()) => self.inner.tenants.refresh().await,
-                failed => failed,
+            let read = match self.reload().await {
+                Ok(true) => self.inner.tenants.refresh().await,
+                read => read.map(drop),
             };
             crate::supervisor::count_pass("maintenance", read.is_ok());
             match read {

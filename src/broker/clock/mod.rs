@@ -54,7 +54,7 @@ impl ClockWatch {
 
     async fn pass(&self, previous: &mut Option<(Instant, Readings)>) -> StoreResult<()> {
         let asked_at = Instant::now();
-        let old = self.store.clock_readings().await?;
+        let old = self.store.clock_readings(SAVE_INTERVAL_MIN).await?;
         if previous.map_or(0, |(_, read)| read.repairs) != old.repairs {
             self.ready.reconsider_all();
             self.destinations.forget_deletions();

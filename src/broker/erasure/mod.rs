@@ -141,6 +141,9 @@ impl Eraser {
 
     /// Continues the erasures that no broker is working on.
     pub(super) async fn resume(&self) -> BrokerResult<()> {
+        if !self.store.has_work(RESUME_INTERVAL, |survey| survey.has_erasures).await {
+            return Ok(());
+        }
         let deadline = Instant::now() + WORK_MAX;
         while Instant::now() < deadline
             && let Some(erasure) = self.store.adopt_erasure().await?

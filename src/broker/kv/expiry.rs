@@ -1,5 +1,4 @@
-//! Deletes expired keys, and updates the gauges for overdue keys and timers. While nothing is overdue, a pass costs two
-//! index lookups.
+//! Deletes expired keys, and updates the gauges for overdue keys and timers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +10,7 @@ use crate::broker::error::BrokerResult;
 use crate::config::StateConfig;
 use crate::metrics as names;
 use crate::store::Store;
+use crate::store::kv::Overdue;
 use crate::store::old_versions::Lookback;
 
 /// Overdue keys and timers are counted only up to this number.
@@ -39,9 +39,10 @@ impl Expiry {
 
     /// Updates the gauges, and deletes expired keys for a bounded time.
     pub async fn pass(&self) -> BrokerResult<()> {
+        let has_work = self.store.has_work(self.pause, |survey| survey.has_expired_keys || survey.has_timers).await;
         let (begun, has_old_versions) = (Instant::now(), self.store.has_old_versions());
         let seconds = self.lookbacks.lock().each_mut().map(|lookback| lookback.seconds(has_old_versions, begun));
-        let overdue = self.store.overdue(COUNTED_MAX, seconds).await?;
+        let overdue = if has_work { self.store.overdue(COUNTED_MAX, seconds).await? } else { Overdue::default() };
         for (lookback, oldest) in self.lookbacks.lock().iter_mut().zip([overdue.keys_seconds, overdue.timers_seconds]) {
             lookback.found(begun, oldest);
         }

@@ -46,12 +46,13 @@ impl QueueSizes {
     }
 
     pub(super) fn work(self: &Arc<Self>, supervisor: &Supervisor) {
-        supervisor.repeat(
-            "queue_limits",
-            EXCHANGE_INTERVAL,
-            self,
-            |sizes| async move { paced(sizes.exchange()).await },
-        );
+        supervisor.repeat("queue_limits", EXCHANGE_INTERVAL, self, |sizes| async move {
+            let had_limits = !sizes.estimates.load().is_empty();
+            if had_limits || sizes.store.has_work(EXCHANGE_INTERVAL, |survey| survey.has_size_limits).await {
+                paced(sizes.exchange()).await?;
+            }
+            StoreResult::Ok(())
+        });
         for _ in 0..MEASURING_TASKS {
             supervisor.repeat(
                 "measure_queues",

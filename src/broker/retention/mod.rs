@@ -38,7 +38,7 @@ use age_scan::AgeScan;
 use failures::Failures;
 
 /// The name of the lease in `queen.loop_leases` that lets only one broker run retention. Older broker versions use the
-/// name `retention` instead, and are prevented from acquiring that lease.
+/// name `retention` instead, and are prevented from acquiring that lease. `store/survey.rs` reads this row too.
 const LEASE: &str = "age_lists";
 /// The name of this task in the metrics.
 const LOOP: &str = "retention";
@@ -124,9 +124,9 @@ impl Retention {
 
     /// Runs retention until `stop` is cancelled. A failed pass is logged and retried after a backoff.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
-        let mut progress = Progress::default();
+        let (mut progress, mut has_work) = (Progress::default(), true);
         loop {
-            let pause = match self.cycle(&mut progress, stop).await {
+            let pause = match self.cycle(&mut progress, has_work, stop).await {
                 Ok(Some(pause)) => pause,
                 Ok(None) => {
                     progress = Progress::default();
@@ -140,8 +140,13 @@ impl Retention {
                     AFTER_FAILURE
                 }
             };
-            if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
-                if progress.held_until.is_some() {
+            let is_held = progress.held_until.is_some();
+            let waiting = async {
+                tokio::time::sleep(pause).await;
+                has_work = !is_held || self.store.has_work(pause, |survey| survey.has_retention_work).await;
+            };
+            if stop.run_until_cancelled(waiting).await.is_none() {
+                if is_held {
                     self.store.release_loop(LEASE, self.id).await?;
                 }
                 return Ok(());
@@ -150,11 +155,22 @@ impl Retention {
     }
 
     /// Runs one pass of retention. Returns the pause before the next one, or `None` if another broker is in charge.
-    async fn cycle(&self, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<Option<Duration>> {
-        if !self.renew_lease(&mut progress.held_until).await? {
+    async fn cycle(
+        &self,
+        progress: &mut Progress,
+        has_work: bool,
+        stop: &CancellationToken,
+    ) -> BrokerResult<Option<Duration>> {
+        let is_held = self.renew_lease(&mut progress.held_until).await?;
+        // The survey reports neither a cleanup nor the start of a repair scan. The pass of each cleanup finds both.
+        let is_cleanup_due = progress.cleanup_at.is_none_or(|at| at <= Instant::now());
+        if !(is_held && (has_work || is_cleanup_due)) {
             gauge!(names::RETENTION_LAG).set(0.0);
             gauge!(names::REMOVALS).set(0.0);
-            return Ok(None);
+            if is_held {
+                count_pass(LOOP, true);
+            }
+            return Ok(is_held.then_some(CYCLE_MAX));
         }
         let hashes_at = *progress.hashes_at.get_or_insert_with(|| Instant::now() + self.config.interval() * 2);
         // Compact `queen.log_age_lists` only after `recheck_ages` has finished. Compacting moves rows, so
@@ -177,7 +193,7 @@ impl Retention {
             let scanned = progress.scan.page(&self.store, LEASE, &self.config).await?;
             counter!(names::RETENTION_WALKED).increment(scanned);
         }
-        if progress.cleanup_at.is_none_or(|at| at <= Instant::now()) {
+        if is_cleanup_due {
             progress.cleanup_at = Some(Instant::now() + CLEANUP_EVERY.min(self.config.interval() * 12));
             if self.clean_up(stop).await? {
                 (progress.cleanup_at, has_backlog) = (None, true);

@@ -6,31 +6,44 @@
 //!
 //! A timestamp is corrected when its record is written, or when it is read if there was no measurement yet.
 
-use chrono::Utc;
+use std::time::{Duration, Instant};
+
+use chrono::{DateTime, Utc};
 use parking_lot::Mutex;
 
 use crate::store::{Store, StoreResult};
 
+/// The maintenance modes are read twice a second, together with the clock. An older offset needs a query of its own.
+const OFFSET_AGE_MAX: Duration = Duration::from_millis(700);
+
 /// Converts times from the broker's clock to the database's, using a periodically measured offset.
 #[derive(Debug, Default)]
 pub struct DatabaseClock {
-    /// Microseconds by which the database's clock is ahead.
-    ahead_us: Mutex<Option<i64>>,
+    /// Microseconds by which the database's clock is ahead, and when that was measured.
+    ahead_us: Mutex<Option<(i64, Instant)>>,
 }
 
 impl DatabaseClock {
     /// Converts microseconds since the epoch from the broker's clock to the database's. `None` before the first measurement.
     pub fn convert(&self, own_us: i64) -> Option<i64> {
-        self.ahead_us.lock().map(|ahead_us| own_us.saturating_add(ahead_us))
+        self.ahead_us.lock().map(|(ahead_us, _)| own_us.saturating_add(ahead_us))
     }
 
-    /// Measures the clock offset. If the query fails, the previous offset is kept.
+    /// Measures the clock offset, unless it is recent. If the query fails, the previous offset is kept.
     pub(in crate::broker) async fn measure(&self, store: &Store) -> StoreResult<()> {
-        let sent = Utc::now().timestamp_micros();
-        let database = store.clock().await?.timestamp_micros();
-        let mut ahead_us = self.ahead_us.lock();
-        *ahead_us = Some(corrected(ahead_us.unwrap_or(0), sent, database, Utc::now().timestamp_micros()));
+        if self.ahead_us.lock().is_none_or(|(_, asked_at)| asked_at.elapsed() >= OFFSET_AGE_MAX) {
+            let (asked_at, sent) = (Instant::now(), Utc::now());
+            self.observe(asked_at, sent, store.clock().await?);
+        }
         Ok(())
+    }
+
+    /// Takes the `database` time from a query that has just ended. `asked_at` and `sent` are the broker's times before it.
+    pub(in crate::broker) fn observe(&self, asked_at: Instant, sent: DateTime<Utc>, database: DateTime<Utc>) {
+        let [sent, database, received] = [sent, database, Utc::now()].map(|time| time.timestamp_micros());
+        let mut ahead_us = self.ahead_us.lock();
+        let estimate = ahead_us.map_or(0, |(estimate, _)| estimate);
+        *ahead_us = Some((corrected(estimate, sent, database, received), asked_at));
     }
 
     /// Takes the first measurement, which the drain needs for records that were written without one.

@@ -2,22 +2,51 @@
 
 use std::time::Instant;
 
+use chrono::{DateTime, Utc};
+
 use crate::store::Store;
+use crate::store::database::generation::read_schema;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::sequences::latest_version;
+use crate::store::tenant_states::barrier::SpoolRow;
+
+const SWITCHES: &str = concat!(
+    "SELECT * FROM (",
+    read_schema!(),
+    ") m RIGHT JOIN (SELECT (",
+    latest_version!(),
+    ") AS version, clock_timestamp() AS clock, \
+       ARRAY (SELECT (s.value->>'enabled')::boolean FROM unnest($1::text[]) WITH ORDINALITY AS u (key, ord) \
+         LEFT JOIN queen.system_state s ON s.key = u.key ORDER BY u.ord) AS enabled, \
+       coalesce((SELECT value::bigint FROM queen.system_state WHERE key = 'segments_evicted_to'), 0) AS evicted_to, \
+       (SELECT true FROM queen.tenant_states ORDER BY tenant LIMIT 1) IS NULL \
+         AND EXISTS (SELECT FROM queen.spools WHERE id = $2 AND broker_id = $3) AS are_tenants_settled) s ON true"
+);
+
+/// The switches, and all else that a broker must read twice a second.
+#[derive(Debug, sqlx::FromRow)]
+pub struct Switches {
+    /// A setting that was never written is `None`.
+    pub enabled: Vec<Option<bool>>,
+    /// The latest value that [`Store::order_eviction`] has stored, or 0.
+    pub evicted_to: i64,
+    /// Whether [`Store::tenant_states`] would find no states, and this broker's spool registered.
+    pub are_tenants_settled: bool,
+    pub clock: DateTime<Utc>,
+    schema: Option<String>,
+    has_standby: Option<bool>,
+    version: Option<i64>,
+}
 
 impl Store {
-    /// Reads the cell-wide on/off settings named by `keys`, in order. A setting that was never written is `None`.
-    /// Also returns the latest value that [`Store::order_eviction`] has stored, or 0.
-    pub async fn switches(&self, keys: &[&str]) -> StoreResult<(Vec<Option<bool>>, i64)> {
-        sqlx::query_as(
-            "SELECT ARRAY (SELECT (s.value->>'enabled')::boolean FROM unnest($1::text[]) WITH ORDINALITY AS u (key, ord) \
-               LEFT JOIN queen.system_state s ON s.key = u.key ORDER BY u.ord), \
-             coalesce((SELECT value::bigint FROM queen.system_state WHERE key = 'segments_evicted_to'), 0)",
-        )
-        .bind(keys)
-        .fetch_one(&self.claims)
-        .timed("switches")
-        .await
+    /// Reads the cell-wide on/off settings named by `keys`, in order. It also does the work of [`Store::check_for_restore`].
+    pub async fn switches(&self, keys: &[&str], spool: &SpoolRow) -> StoreResult<Switches> {
+        let read_at = Instant::now();
+        let query = sqlx::query_as(SWITCHES).bind(keys).bind(spool.id).bind(spool.broker_id);
+        let mut read: Switches = query.fetch_one(&self.claims).timed("switches").await?;
+        self.generation.compare_schema(read.schema.take().zip(read.has_standby));
+        self.generation.sequences().note_version(read.version, read_at);
+        Ok(read)
     }
 
     /// Durably writes a cell-wide on/off setting for a request that arrived at `requested_at`. Does nothing if a later

@@ -1,7 +1,8 @@
 //! Reads and writes `queen.clock`, in which all brokers share what they have seen of the database's clock.
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 
+use super::TOLERANCE;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 
@@ -34,12 +35,19 @@ impl Readings {
 }
 
 impl Store {
-    pub async fn clock_readings(&self) -> StoreResult<Readings> {
+    /// Reads the clock and its row. If the row is due for a new reading and nothing else needs to change, the same statement
+    /// saves the reading. `seen_at` then equals `now`.
+    pub async fn clock_readings(&self, save_interval: TimeDelta) -> StoreResult<Readings> {
         sqlx::query_as(
-            "SELECT clock_timestamp() AS now, seen_at, stepped_at, back_from, back_to, repair_at, \
+            "WITH t AS MATERIALIZED (SELECT clock_timestamp() AS now), \
+             saved AS (UPDATE queen.clock SET seen_at = t.now FROM t WHERE one AND t.now - seen_at BETWEEN $1 AND $2 \
+               AND repair_at IS NULL AND (back_from > seen_at) IS NOT TRUE RETURNING seen_at) \
+             SELECT t.now, coalesce((TABLE saved), seen_at) AS seen_at, stepped_at, back_from, back_to, repair_at, \
                coalesce(ahead_seconds, 0) AS ahead_seconds, (trusted_to = back_to) IS TRUE AS is_trusted, \
-               coalesce(repairs, 0) AS repairs FROM (SELECT) always LEFT JOIN queen.clock c ON c.one",
+               coalesce(repairs, 0) AS repairs FROM t LEFT JOIN queen.clock c ON c.one",
         )
+        .bind(save_interval)
+        .bind(TOLERANCE)
         .fetch_one(&self.claims)
         .timed(WATCHING)
         .await

@@ -26,9 +26,14 @@ pub(in crate::store) const INCARNATION: &str =
 ///
 /// A restore gives `queen.meta` a new file. It creates triggers after all data and indexes, and until then there is no
 /// row. If it runs in one transaction, this statement waits for it, and so reports it immediately.
-const SCHEMA: &str = "SELECT concat(pg_relation_filepath(m.tableoid), pg_is_in_recovery()), \
-       current_setting('synchronous_standby_names') <> '' \
-     FROM queen.meta m WHERE m.one AND (SELECT relhastriggers FROM pg_class WHERE oid = 'queen.queues'::regclass)";
+macro_rules! read_schema {
+    () => {
+        "SELECT concat(pg_relation_filepath(m.tableoid), pg_is_in_recovery()) AS schema, \
+           current_setting('synchronous_standby_names') <> '' AS has_standby \
+         FROM queen.meta m WHERE m.one AND (SELECT relhastriggers FROM pg_class WHERE oid = 'queen.queues'::regclass)"
+    };
+}
+pub(in crate::store) use read_schema;
 
 /// A counter that increases whenever this process detects a restart, crash, failover or restore. Clones share it.
 ///
@@ -44,7 +49,7 @@ pub struct Generation(Arc<Inner>);
 struct Inner {
     count: AtomicU64,
     changed: Notify,
-    /// The server, and the result of [`SCHEMA`] once the store is open.
+    /// The server, and the result of `read_schema!` once the store is open.
     latest: Mutex<Option<(Incarnation, Option<String>)>>,
     has_synchronous_standby: AtomicBool,
     lost_commits: LostCommits,
@@ -122,30 +127,31 @@ impl Generation {
             return Ok(self.observe((started, None)));
         }
         // Writing to a partly restored database would collide with the rows that are still to come.
-        let schema = self.read_schema(connection).await?.ok_or_else(|| {
+        let schema = self.note_standby(query_schema(connection).await?).ok_or_else(|| {
             io::Error::new(ErrorKind::ConnectionRefused, "the schema queen is missing or is being restored")
         })?;
         Ok(self.observe((started, Some(schema))))
     }
 
-    /// Retires all connections if the schema was dropped or replaced. The next one starts a new generation.
     pub(in crate::store) async fn check_schema(&self, connection: impl PgExecutor<'_>) -> Result<(), sqlx::Error> {
-        let schema = self.read_schema(connection).await?;
-        if self.0.latest.lock().as_ref().is_some_and(|(_, known)| *known != schema) {
-            self.retire_connections(Duration::ZERO);
-        }
+        self.compare_schema(query_schema(connection).await?);
         Ok(())
     }
 
-    async fn read_schema(&self, connection: impl PgExecutor<'_>) -> Result<Option<String>, sqlx::Error> {
-        let row: Option<(String, bool)> = match sqlx::query_as(SCHEMA).fetch_optional(connection).await {
-            // The table or its schema does not exist.
-            Err(sqlx::Error::Database(error)) if matches!(error.code().as_deref(), Some("42P01" | "3F000")) => None,
-            row => row?,
-        };
-        let Some((schema, has_standby)) = row else { return Ok(None) };
+    /// Takes a result of `read_schema!`, and retires all connections if the schema was dropped or replaced. The next one
+    /// starts a new generation.
+    pub(in crate::store) fn compare_schema(&self, row: Option<(String, bool)>) {
+        let schema = self.note_standby(row);
+        if self.0.latest.lock().as_ref().is_some_and(|(_, known)| *known != schema) {
+            self.retire_connections(Duration::ZERO);
+        }
+    }
+
+    /// Returns the rest of the row, which identifies the schema.
+    fn note_standby(&self, row: Option<(String, bool)>) -> Option<String> {
+        let (schema, has_standby) = row?;
         self.0.has_synchronous_standby.store(has_standby, Ordering::Relaxed);
-        Ok(Some(schema))
+        Some(schema)
     }
 
     /// Enables [`Sequences::check`], and retires the connections that have not passed it.
@@ -192,6 +198,14 @@ impl Generation {
     pub(crate) fn advance(&self) {
         self.0.count.fetch_add(1, Ordering::AcqRel);
         self.0.changed.notify_waiters();
+    }
+}
+
+async fn query_schema(connection: impl PgExecutor<'_>) -> Result<Option<(String, bool)>, sqlx::Error> {
+    match sqlx::query_as(read_schema!()).fetch_optional(connection).await {
+        // The table or its schema does not exist.
+        Err(sqlx::Error::Database(error)) if matches!(error.code().as_deref(), Some("42P01" | "3F000")) => Ok(None),
+        row => row,
     }
 }
 

@@ -8,6 +8,9 @@ use crate::store::Store;
 use crate::store::database::connection::await_standby;
 use crate::store::error::{StoreResult, Timed};
 
+/// A little more than the interval at which a broker reads its switches.
+const READING_AGE_MAX: Duration = Duration::from_millis(700);
+
 impl Store {
     /// Identifies the transactions of all brokers that have been running for `age`. If `track_activities` is off,
     /// their age is unknown, and all that have written are returned.
@@ -35,11 +38,16 @@ impl Store {
     }
 
     /// Notices a restore that left the broker's connections open, and notes the key versions that one would lose.
+    ///
+    /// Reading the switches does both as well, twice a second. This takes over when that fails, as it does during a restore.
     pub async fn check_for_restore(&self) {
+        if self.generation.sequences().version_age() < READING_AGE_MAX {
+            return;
+        }
         let check = async {
             let mut connection = self.claims.checkout().await?;
             self.generation.check_schema(&mut connection).await?;
-            self.generation.sequences().note_version(&mut connection).await
+            self.generation.sequences().read_version(&mut connection).await
         };
         if let Err(error) = check.await {
             tracing::debug!(%error, "could not check whether the database was restored; will retry");

@@ -14,10 +14,15 @@ use crate::store::messages::partition_pages::descending_page;
 const DURING: &str = "finding due work";
 const PAGE_PARTITIONS: i64 = 500;
 
-const OPTIONS_IN_USE: &str = "SELECT \
-       (SELECT min(dead_letter_retention_seconds) FROM queen.queues WHERE dead_letter_retention_seconds > 0) IS NOT NULL AS letters, \
-       coalesce((SELECT min(group_expiry_seconds) FROM queen.queues WHERE group_expiry_seconds > 0), \
-         (SELECT min(group_id) FROM queen.group_uses WHERE group_id > 0)) IS NOT NULL AS groups";
+macro_rules! options_in_use {
+    () => {
+        "SELECT \
+           (SELECT min(dead_letter_retention_seconds) FROM queen.queues WHERE dead_letter_retention_seconds > 0) IS NOT NULL AS letters, \
+           coalesce((SELECT min(group_expiry_seconds) FROM queen.queues WHERE group_expiry_seconds > 0), \
+             (SELECT min(group_id) FROM queen.group_uses WHERE group_id > 0)) IS NOT NULL AS groups"
+    };
+}
+pub(in crate::store) use options_in_use;
 
 const QUEUES_WITH_OLD_LETTERS: &str = "SELECT q.id FROM queen.queues q WHERE q.dead_letter_retention_seconds > 0 AND NOT q.fenced \
        AND (SELECT failed_at FROM queen.dead_letters WHERE queue_id = q.id ORDER BY failed_at LIMIT 1) \
@@ -175,7 +180,7 @@ struct Progress {
 
 impl Store {
     pub async fn expiring(&self) -> StoreResult<Expiring> {
-        sqlx::query_as(OPTIONS_IN_USE).fetch_one(&self.claims).timed(DURING).await
+        sqlx::query_as(options_in_use!()).fetch_one(&self.claims).timed(DURING).await
     }
 
     pub async fn queues_with_old_letters(&self) -> StoreResult<Vec<QueueId>> {

@@ -125,7 +125,7 @@ async fn versions_pass_those_that_a_broker_saw_before_they_were_lost() {
 }
 
 async fn versions_were_read(client: &Client) {
-    let passes = async || client.metric(r#"regent_loop_passes_total{loop="late_changes",result="done"}"#).await;
+    let passes = async || client.metric(r#"regent_loop_passes_total{loop="maintenance",result="done"}"#).await;
     let before = passes().await;
     eventually(PATIENCE, async || passes().await >= before + 2.0).await;
 }

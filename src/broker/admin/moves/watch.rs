@@ -103,6 +103,15 @@ impl TenantWatch {
         }
     }
 
+    pub(in crate::broker) fn spool_row(&self) -> &SpoolRow {
+        &self.shared.record
+    }
+
+    /// Whether this broker still holds states of tenants, in memory or on disk.
+    pub(in crate::broker) fn has_states(&self) -> bool {
+        !self.spool.fences().all().is_empty() || !self.spool.fences().is_saved()
+    }
+
     /// Reloads the tenant states, and updates the set of tenants whose requests this broker refuses.
     pub async fn refresh(&self) -> StoreResult<()> {
         let _alone = with_lock_timeout(self.shared.reading.lock()).await?;
