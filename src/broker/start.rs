@@ -235,6 +235,7 @@ impl Broker {
             encryption: encryption.clone(),
             writing,
             announcer: announcer.clone(),
+            peers: peers.clone(),
             activity: activity.clone(),
             alarm: alarm.clone(),
             staged: StagedTimers {

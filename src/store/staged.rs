@@ -101,6 +101,8 @@ pub struct StagedPoll {
     pub messages: Vec<StagedMessage>,
     /// Whether timers were scheduled or cancelled from SQL since the previous poll.
     pub has_timers: bool,
+    /// Whether acks from SQL were committed since the previous poll.
+    pub has_acks: bool,
 }
 
 impl StagedPoll {
@@ -168,21 +170,13 @@ const POLL_MESSAGES: &str = concat!(
            AND (c.tenant, c.queue) NOT IN (SELECT * FROM unnest($10::uuid[], $11::text[])) \
            AND (c.tenant, c.queue, c.partition) NOT IN (SELECT * FROM unnest($7::uuid[], $8::text[], $9::text[])) \
          ORDER BY c.id LIMIT $5) n) \
-     SELECT now.sight::text AS sight, now.has_timers, f.headers, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
+     SELECT now.sight::text AS sight, now.has_timers, now.has_acks, f.headers, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
        CASE WHEN f.bytes <= $6 THEN f.payload END AS payload, f.bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
      FROM (SELECT pg_current_snapshot() AS sight, EXISTS (",
     new_rows!("queen.staged_timers", "m.id"),
-    ") AS has_timers) now LEFT JOIN found f ON f.before < $6::bigint ORDER BY f.id"
-);
-
-const IS_ANY_NEW: &str = concat!(
-    "SELECT pg_current_snapshot()::text, EXISTS (",
-    new_rows!("queen.staged_messages", "m.id"),
-    ") OR EXISTS (",
+    ") AS has_timers, EXISTS (",
     new_rows!("queen.staged_acks", "m.id"),
-    ") OR EXISTS (",
-    new_rows!("queen.staged_timers", "m.id"),
-    ") OR (SELECT true FROM queen.staged_letters ORDER BY id LIMIT 1) IS NOT NULL"
+    ") AS has_acks) now LEFT JOIN found f ON f.before < $6::bigint ORDER BY f.id"
 );
 
 const TAKE_ACKS: &str = concat!(
@@ -204,6 +198,7 @@ pub struct StagingConnection {
     /// Whether the broker must poll even while idle. This is so if PostgreSQL allows prepared transactions, because
     /// those cannot send `NOTIFY`.
     never_sleeps: bool,
+    is_polling: bool,
     generation: Generation,
     opened_in: u64,
 }
@@ -221,7 +216,8 @@ impl Store {
         };
         let (session, never_sleeps) =
             with_timeout(limits.checkout, opening).timed("looking for staged messages").await?;
-        Ok(StagingConnection { session, response_timeout: limits.statement, never_sleeps, generation, opened_in })
+        let response_timeout = limits.statement;
+        Ok(StagingConnection { session, response_timeout, never_sleeps, is_polling: false, generation, opened_in })
     }
 }
 
@@ -231,14 +227,23 @@ impl StagingConnection {
         self.never_sleeps
     }
 
+    /// Whether this connection holds [`POLLER_LOCK`].
+    pub fn is_polling(&self) -> bool {
+        self.is_polling
+    }
+
     /// Takes [`POLLER_LOCK`], so that pushes and acks from SQL stop sending `NOTIFY`. Returns `false` if another broker
     /// holds the lock.
     pub async fn start_polling(&mut self) -> StoreResult<bool> {
         self.generation.check(self.opened_in).during("looking for staged messages")?;
+        if self.is_polling {
+            return Ok(true);
+        }
         for _ in 0..POLLER_LOCK_TRIES {
             let taken =
                 sqlx::query_scalar("SELECT pg_try_advisory_lock($1)").bind(POLLER_LOCK).fetch_one(&mut self.session);
             if with_timeout(self.response_timeout, taken).timed("looking for staged messages").await? {
+                self.is_polling = true;
                 return Ok(true);
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -250,32 +255,25 @@ impl StagingConnection {
     pub async fn stop_polling(&mut self) -> StoreResult<()> {
         let unlock = sqlx::query("SELECT pg_advisory_unlock($1)").bind(POLLER_LOCK).execute(&mut self.session);
         with_timeout(self.response_timeout, unlock).timed("looking for staged messages").await?;
+        self.is_polling = false;
         Ok(())
     }
 
-    /// Whether an open transaction has made a push, ack or timer change from SQL. If so, this broker must keep polling,
-    /// because such a transaction sends no `NOTIFY` if it saw that a broker was polling.
-    pub async fn has_open_writer(&mut self) -> StoreResult<bool> {
+    /// Returns the virtual ids of the open transactions that have made a push, ack or timer change from SQL. Such a
+    /// transaction sends no `NOTIFY` if it saw that a broker was polling.
+    pub async fn open_writers(&mut self) -> StoreResult<Vec<String>> {
         let open = sqlx::query_scalar(
-            "SELECT EXISTS (SELECT 1 FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' \
+            "SELECT virtualtransaction FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' \
                AND relation IN ('queen.staged_messages'::regclass, 'queen.staged_acks'::regclass, 'queen.staged_timers'::regclass) \
-               AND database = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())))",
+               AND database = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid()))",
         )
-        .fetch_one(&mut self.session);
+        .fetch_all(&mut self.session);
         with_timeout(self.response_timeout, open).timed("looking for staged messages").await
     }
 
-    /// Returns the current snapshot if there is nothing to process. Returns `None` if a push, ack or timer change from
-    /// SQL was committed after `since`, or if `queen.staged_letters` has a row.
-    pub async fn snapshot_if_unchanged(
-        &mut self,
-        since: &TransactionSnapshot,
-    ) -> StoreResult<Option<TransactionSnapshot>> {
-        self.generation.check(self.opened_in).during("looking for staged messages")?;
-        let row = sqlx::query_as(IS_ANY_NEW).bind(&since.open).bind(&since.next).fetch_one(&mut self.session);
-        let (snapshot, is_any_new): (String, bool) =
-            with_timeout(self.response_timeout, row).timed("looking for staged messages").await?;
-        Ok(TransactionSnapshot::parse(snapshot).filter(|_| !is_any_new))
+    /// Keeps an idle connection from being closed by a proxy, and finds a broken one before a push has to wait for it.
+    pub async fn ping(&mut self) -> StoreResult<()> {
+        with_timeout(self.response_timeout, self.session.ping()).timed("ping").await
     }
 
     /// Returns the id of the oldest row in each of `queen.staged_messages`, `staged_acks` and `staged_letters`.
@@ -401,8 +399,8 @@ fn decode_poll(rows: &[PgRow]) -> Result<StagedPoll, Error> {
             age: Duration::try_from_secs_f64(row.try_get("age")?).unwrap_or_default(),
         });
     }
-    let has_timers = rows.first().map(|row| row.try_get("has_timers")).transpose()?.unwrap_or(false);
-    Ok(StagedPoll { snapshot: sight, messages, has_timers })
+    let flag = |name: &str| rows.first().map_or(Ok(false), |row| row.try_get(name));
+    Ok(StagedPoll { snapshot: sight, messages, has_timers: flag("has_timers")?, has_acks: flag("has_acks")? })
 }
 
 fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {

@@ -111,13 +111,17 @@ impl Peers {
         Peers { inner: Arc::new(inner) }
     }
 
-    /// Returns the handle that requests a rescan of queues for undelivered messages, after a notification may have been
-    /// lost.
+    /// Returns the handle that requests a rescan of queues, after a notification may have been lost.
     pub fn walks(&self) -> &ReadyRescans {
         &self.inner.walks
     }
 
-    /// Waits for the `NOTIFY` that `queen.push` and `queen.ack` send from SQL when no broker is polling for their rows.
+    /// Whether this broker takes the work that all could do. Brokers can briefly disagree, so the others must check later.
+    pub fn is_first(&self) -> bool {
+        self.inner.presence.lock().is_first()
+    }
+
+    /// Waits for the `NOTIFY` that `queen.push` and `queen.ack` send while no broker polls. It wakes only the first broker.
     pub async fn staged(&self) {
         self.inner.staged.notified().await;
     }
@@ -316,8 +320,7 @@ impl Peers {
         }
     }
 
-    /// Recovers from possibly lost notifications: drops the cached queues and groups, and scans all active queues for
-    /// undelivered messages.
+    /// Recovers from possibly lost notifications: drops the cached queues and groups, and scans all active queues.
     fn catch_up(&self) {
         self.forget_catalog();
         self.inner.is_catching_up.store(true, Ordering::Release);
@@ -391,7 +394,10 @@ impl Peers {
 
     fn receive(&self, payload: &str) {
         if payload == STAGED {
-            return self.inner.staged.notify_one();
+            if self.is_first() {
+                self.inner.staged.notify_one();
+            }
+            return;
         }
         let Some(Envelope { from, number, word, details }) = Envelope::read(payload) else { return };
         let heard = self.inner.presence.lock().on_received(from, number, Instant::now());

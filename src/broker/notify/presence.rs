@@ -109,6 +109,11 @@ impl Presence {
         self.peers.entry(from).and_modify(|peer| peer.has_stopped = true);
     }
 
+    /// Whether no running broker has a lower id than this one.
+    pub fn is_first(&self) -> bool {
+        self.peers.iter().all(|(id, peer)| peer.has_stopped || *id > self.me)
+    }
+
     /// Removes the brokers that have been silent for [`SILENT_AFTER`], and returns those that did not stop cleanly.
     pub fn remove_silent(&mut self, now: Instant) -> Vec<Uuid> {
         let silent = self.peers.extract_if(|_, peer| now.saturating_duration_since(peer.at) >= SILENT_AFTER);
@@ -164,6 +169,20 @@ mod tests {
         assert_eq!(hearing.remove_silent(now + SILENT_AFTER), [OTHER]);
         assert_eq!(hearing.remove_silent(now + SILENT_AFTER * 2).len(), 0);
         assert_eq!(hearing.on_received(OTHER, 2, now + SILENT_AFTER * 3), Arrival::Early, "it was not known any more");
+    }
+
+    #[test]
+    fn the_next_broker_becomes_the_first_when_that_stops_or_falls_silent() {
+        let (now, lower) = (Instant::now(), [1, 2].map(Uuid::from_u128));
+        let mut hearing = Presence::new(Uuid::from_u128(3));
+        hearing.on_received(OTHER, 1, now);
+        assert!(hearing.is_first());
+        hearing.on_received(lower[0], 1, now);
+        hearing.on_received(lower[1], 1, now + BEAT_EVERY);
+        hearing.remove_silent(now + SILENT_AFTER);
+        assert!(!hearing.is_first());
+        hearing.on_stopped(lower[1]);
+        assert!(hearing.is_first());
     }
 
     #[test]

@@ -29,10 +29,11 @@ impl StagedWork {
         &self,
         desk: &mut StagingConnection,
         state: &mut PollState,
+        mut may_have_acks: bool,
         is_full_scan: bool,
     ) -> BrokerResult<bool> {
         let (mut any, mut has_dead_letters) = (false, is_full_scan);
-        loop {
+        while may_have_acks {
             let acks = desk.take_acks(state.since.as_ref()).await?;
             any |= !acks.is_empty();
             if any {
@@ -47,9 +48,7 @@ impl StagedWork {
                 self.count_ack(ack);
             }
             self.update_leases(&acks).await?;
-            if acks.len() < ROWS_MAX {
-                break;
-            }
+            may_have_acks = acks.len() >= ROWS_MAX;
         }
         // One page at a time, so that many dead letters do not hold up pushes and acks.
         if let Some(after) = state.letters_after.or(has_dead_letters.then_some(Uuid::nil())) {

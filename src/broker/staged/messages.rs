@@ -97,7 +97,7 @@ impl StagedWork {
         state: &mut PollState,
         reported: &HashSet<PartitionName>,
     ) -> BrokerResult<Duration> {
-        self.announce_acks(desk, state, false).await?;
+        self.announce_acks(desk, state, true, false).await?;
         let mut searching = Duration::ZERO;
         for _ in 0..OTHER_PAGES_MAX {
             let begun = Instant::now();

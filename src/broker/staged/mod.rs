@@ -1,16 +1,18 @@
 //! Processes the pushes and acks that applications commit in their own transactions, by calling the SQL functions
 //! `queen.push` and `queen.ack`.
 //!
-//! These functions insert rows into staging tables, and wake the brokers with a `NOTIFY`. While rows keep arriving, one
-//! broker polls the tables every few milliseconds. It holds an advisory lock that tells the functions to skip the
-//! `NOTIFY`. After a quiet period, it releases the lock, waits for the transactions that skipped the `NOTIFY`, and
-//! stops polling. Every broker also checks the tables once a second, in case a notification is lost.
+//! These functions insert rows into staging tables, and send a `NOTIFY`, upon which one broker reads the tables once.
+//! `NOTIFY` serialises commits, so under load (`load.rs`) that broker polls every few milliseconds instead. It holds an
+//! advisory lock that tells the functions to skip the `NOTIFY`. When the load ends, it releases the lock, waits for the
+//! transactions that skipped the `NOTIFY`, and stops polling. Every broker also learns once a second whether the tables
+//! have rows, in case a notification is lost.
 //!
 //! The lock is only an optimization. Any number of brokers may process the same rows, and each message is still stored
 //! once and in order (`messages.rs`).
 
 mod acks;
 pub(in crate::broker) mod letters;
+mod load;
 mod messages;
 
 use std::collections::HashSet;
@@ -40,13 +42,12 @@ use crate::store::old_versions::FullScans;
 use crate::store::staged::{StagingConnection, TransactionSnapshot};
 use crate::store::staged_timers::TimerLimits;
 use crate::supervisor::count_pass;
+use load::Load;
 
 /// The name of the background task in logs and metrics.
 pub const LOOP: &str = "staged";
-/// The delay after a poll that found no new `queen.push` or `queen.ack` rows, if there were some recently.
+/// The delay after a poll that found no new `queen.push` or `queen.ack` rows, while the load lasts.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The broker stops polling for `queen.push` and `queen.ack` rows after it has found none for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The interval between polls of the staging tables when no row has arrived recently. The broker polls at this rate
 /// while it waits for open transactions that will send no `NOTIFY`. If PostgreSQL allows prepared transactions, it
 /// never stops polling.
@@ -102,6 +103,17 @@ struct PollState {
     oldest_rows: Option<(Vec<String>, Instant)>,
     /// The id after which the next page of staged dead letters starts, if the last page was full.
     letters_after: Option<Uuid>,
+    load: Load,
+}
+
+/// What has ended the wait between two passes.
+#[derive(Clone, Copy, Debug)]
+enum Wake {
+    Notification,
+    /// The staging tables may have rows that no notification has announced.
+    Check,
+    /// The staging tables are empty.
+    Idle,
 }
 
 impl PollState {
@@ -137,79 +149,90 @@ impl StagedWork {
         self.store.publish_timer_limits(self.timer_limits).await?;
         let mut state = PollState::default();
         let mut full_scans = FullScans::default();
-        let (mut is_notified, mut is_idle) = (false, false);
-        while !stop.is_cancelled() {
-            // An idle broker first runs one statement to check for new rows. That is cheaper than a full round of
-            // polling, which takes nine statements.
-            let unchanged = match state.since.as_ref().filter(|_| is_idle && !is_notified) {
-                Some(since) => desk.snapshot_if_unchanged(since).await?,
-                None => None,
-            };
-            if unchanged.is_some() {
-                state.since = unchanged;
-            } else if desk.start_polling().await? {
-                state.oldest_rows = None;
-                if is_notified || desk.never_sleeps() || self.sweep(desk, &mut state).await? {
-                    self.stay_awake(desk, &mut state, stop).await?;
+        let mut wake = Wake::Check;
+        loop {
+            let mut needs_lock = match wake {
+                Wake::Notification if !desk.never_sleeps() => {
+                    self.sweep(desk, &mut state).await?;
+                    is_busy(desk, &state)
                 }
-                desk.stop_polling().await?;
-                is_notified = self.linger(desk, &mut state, stop).await?;
-                is_idle = state.blocked.is_empty() && !desk.never_sleeps();
-            } else {
-                (is_notified, is_idle) = (false, false);
-                if full_scans.is_due(self.store.has_old_versions(), Instant::now()) {
-                    self.take_over_if_stalled(desk, &mut state).await?;
+                Wake::Notification | Wake::Check => true,
+                Wake::Idle => desk.ping().await.map(|()| false)?,
+            };
+            while needs_lock && !stop.is_cancelled() {
+                if desk.start_polling().await? {
+                    state.oldest_rows = None;
+                    self.poll(desk, &mut state, stop).await?;
+                    desk.stop_polling().await?;
+                    self.linger(desk, &mut state, stop).await?;
+                    needs_lock = is_busy(desk, &state);
+                } else {
+                    if full_scans.is_due(self.store.has_old_versions(), Instant::now()) {
+                        self.take_over_if_stalled(desk, &mut state).await?;
+                    }
+                    needs_lock = desk.is_polling();
                 }
             }
             count_pass(LOOP, true);
-            if !is_notified {
-                let notified = tokio::time::timeout(CHECK_EVERY, self.peers.staged());
-                is_notified = matches!(stop.run_until_cancelled(notified).await, Some(Ok(())));
-            }
+            let waiting = self.wait(desk.never_sleeps() || !state.blocked.is_empty());
+            let Some(next) = stop.run_until_cancelled(waiting).await else { return Ok(()) };
+            wake = next;
         }
-        Ok(())
     }
 
-    /// Polls for rows from `queen.push` and `queen.ack` until none has arrived for `IDLE_TIMEOUT`.
-    async fn stay_awake(
+    async fn wait(&self, always_checks: bool) -> Wake {
+        let check = async {
+            tokio::time::sleep(CHECK_EVERY).await;
+            always_checks || self.store.has_work(CHECK_EVERY, |survey| survey.has_staged_rows).await
+        };
+        tokio::select! {
+            () = self.peers.staged() => Wake::Notification,
+            is_due = check => if is_due { Wake::Check } else { Wake::Idle },
+        }
+    }
+
+    /// Polls for rows from `queen.push` and `queen.ack` until the load ends.
+    async fn poll(
         &self,
         desk: &mut StagingConnection,
         state: &mut PollState,
         stop: &CancellationToken,
     ) -> BrokerResult<()> {
-        let (mut found, mut slow_interval) = (Instant::now(), UNUSED_POLL_INTERVAL);
-        while !stop.is_cancelled() && (desk.never_sleeps() || found.elapsed() < IDLE_TIMEOUT) {
+        let mut slow_interval = UNUSED_POLL_INTERVAL;
+        while !stop.is_cancelled() {
             if self.sweep(desk, state).await? {
-                (found, slow_interval) = (Instant::now(), SLOW_POLL_INTERVAL);
+                slow_interval = SLOW_POLL_INTERVAL;
+            } else if !state.load.has_ended() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            } else if desk.never_sleeps() {
+                tokio::time::sleep(slow_interval).await;
             } else {
-                tokio::time::sleep(if found.elapsed() < IDLE_TIMEOUT { POLL_INTERVAL } else { slow_interval }).await;
+                break;
             }
         }
         Ok(())
     }
 
     /// Waits for open transactions that called `queen.push` or `queen.ack` while this broker was polling. Those
-    /// functions send no `NOTIFY` during polling, so nothing else would announce their rows. Returns whether new rows
-    /// have arrived.
+    /// functions send no `NOTIFY` during polling, so nothing else would announce their rows. It returns early if polling
+    /// should start again.
     async fn linger(
         &self,
         desk: &mut StagingConnection,
         state: &mut PollState,
         stop: &CancellationToken,
-    ) -> BrokerResult<bool> {
+    ) -> BrokerResult<()> {
+        let mut silent = desk.open_writers().await?;
         loop {
-            let is_written = desk.has_open_writer().await?;
             // Check for open transactions first, and for new rows second. In the reverse order, a transaction that
             // commits between the two checks would be missed.
-            if self.sweep(desk, state).await? {
-                return Ok(true);
+            self.sweep(desk, state).await?;
+            if silent.is_empty() || is_busy(desk, state) || stop.is_cancelled() {
+                return Ok(());
             }
-            if !is_written || stop.is_cancelled() {
-                return Ok(false);
-            }
-            if tokio::time::timeout(SLOW_POLL_INTERVAL, self.peers.staged()).await.is_ok() {
-                return Ok(true);
-            }
+            let _ = tokio::time::timeout(SLOW_POLL_INTERVAL, self.peers.staged()).await;
+            let open = desk.open_writers().await?;
+            silent.retain(|writer| open.contains(writer));
         }
     }
 
@@ -230,12 +253,19 @@ impl StagedWork {
     }
 
     /// Processes the new rows from the SQL functions `queen.push` and `queen.ack`, and returns whether there were any.
-    /// While some partition's messages cannot be stored, this also rereads all rows once a second to retry them.
     async fn sweep(&self, desk: &mut StagingConnection, state: &mut PollState) -> BrokerResult<bool> {
+        let began = Instant::now();
+        let has_found = self.process_new_rows(desk, state).await?;
+        state.load.record_poll(began, Instant::now(), has_found);
+        Ok(has_found)
+    }
+
+    /// While some partition's messages cannot be stored, this also rereads all rows once a second to retry them.
+    async fn process_new_rows(&self, desk: &mut StagingConnection, state: &mut PollState) -> BrokerResult<bool> {
         // In maintenance mode and on a full disk, messages pushed from SQL stay staged. Only acks are processed.
         if self.spool.maintenance() || !self.limits.disk().has_space_for_accepted().await {
-            *state = PollState { letters_after: state.letters_after, ..PollState::default() };
-            return self.announce_acks(desk, state, false).await;
+            *state = PollState { letters_after: state.letters_after, load: state.load, ..PollState::default() };
+            return self.announce_acks(desk, state, true, false).await;
         }
         let is_full_scan = state.last_full_scan.is_none_or(|at| at.elapsed() >= CHECK_EVERY);
         if is_full_scan && !state.blocked.is_empty() {
@@ -245,7 +275,11 @@ impl StagedWork {
         // Query the messages before the acks. The next poll skips every row that the first query's snapshot could see.
         // If the ack query ran first, an ack that commits between the two queries would never be read.
         let look = desk.poll_messages(state.since.as_ref(), None, None, &excluded, &[]).await?;
-        let acks = self.announce_acks(desk, state, is_full_scan).await?;
+        if look.is_full() {
+            // A backlog takes long. The lock keeps other brokers from working on the same rows, and stops `NOTIFY` meanwhile.
+            desk.start_polling().await?;
+        }
+        let acks = self.announce_acks(desk, state, look.has_acks, is_full_scan).await?;
         let (sight, timers) = (look.snapshot.clone(), look.has_timers);
         if timers {
             self.timers_changed.notify_one();
@@ -259,4 +293,9 @@ impl StagedWork {
         }
         Ok(acks || messages || timers)
     }
+}
+
+/// Whether the broker should continue with the polling lock after a sweep without it.
+fn is_busy(desk: &StagingConnection, state: &PollState) -> bool {
+    desk.is_polling() || state.load.is_high() || state.letters_after.is_some()
 }

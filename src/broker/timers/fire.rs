@@ -1,7 +1,7 @@
 //! Fires due timers by appending their messages to their partitions.
 //!
 //! Timers are not assigned to brokers, so nothing has to be released when a broker dies. Each broker polls when the
-//! next known timer is due, and also at a fixed interval. It reads the due timers without locking them. One transaction
+//! next known timer is due, and when the survey finds one. It reads the due timers without locking them. One transaction
 //! then stores their messages and deletes or reschedules the timers. That transaction skips timers that have changed
 //! since the read. When timers pile up, their queues take turns (`store/timers/turns.rs`).
 //!
@@ -9,12 +9,11 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{select, try_join_all};
+use futures_util::future::try_join_all;
 use metrics::{counter, histogram};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +33,7 @@ use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
 use crate::broker::notify::announcer::Announcer;
+use crate::broker::notify::peers::Peers;
 use crate::broker::statistics::counters::Activity;
 use crate::config::TimersConfig;
 use crate::ids::{QueueId, QueueName, TenantId};
@@ -52,6 +52,8 @@ const LOOP: &str = "timers";
 const BACKLOG_MS: f64 = 100.0;
 /// A broker whose due timers were all fired by another leaves the next ones to it for this long.
 const OVERTAKEN_PAUSE_MS: u32 = 250;
+/// All brokers find the same next timer. The others give the first one this much time to fire it.
+const HEAD_START_MS: u32 = 20;
 
 /// The background task that fires due timers.
 #[derive(Clone, Debug)]
@@ -64,6 +66,7 @@ pub struct TimerFire {
     pub writing: WriteContext,
     /// Wakes consumers after new messages are stored.
     pub announcer: Announcer,
+    pub peers: Peers,
     pub activity: Arc<Activity>,
     /// Wakes this task when the next timer is due.
     pub alarm: Alarm,
@@ -135,57 +138,83 @@ impl TimerFire {
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         let mut memory = DedupMemory::new(&self.writing.dedup);
         let (mut progress, mut lookback, mut backlog) = (Progress::default(), Lookback::default(), None);
+        let mut has_changes = true;
         while !stop.is_cancelled() {
             self.alarm.reset();
             memory.trim(Instant::now().into_std());
-            let applied = self.staged.apply_next(&mut progress).await;
-            let passed = self.pass(&mut memory, &mut lookback, &mut backlog).await;
+            let applied = if has_changes { self.staged.apply_next(&mut progress).await } else { Ok(false) };
+            let passed = self.pass(&mut memory, &mut lookback, &mut backlog, &mut has_changes).await;
             count_pass(LOOP, applied.is_ok() && passed.is_ok());
             let pause = match (applied, passed) {
                 (_, Err(error)) => {
                     tracing::warn!(%error, "failed to fire due timers; retrying");
-                    millis(self.config.transient_backoff_ms)
+                    Some(millis(self.config.transient_backoff_ms))
                 }
                 (Err(error), Ok(_)) => {
                     tracing::warn!(%error, "failed to apply timer changes from SQL; retrying");
-                    millis(self.config.transient_backoff_ms)
+                    Some(millis(self.config.transient_backoff_ms))
                 }
-                // Continue immediately, because more timer changes from SQL may be waiting.
-                (Ok(true), Ok(_)) => Duration::ZERO,
-                (Ok(false), Ok(pause)) => pause,
+                (Ok(true), Ok(_)) if has_changes => Some(Duration::ZERO),
+                (Ok(_), Ok(pause)) => pause,
             };
-            self.alarm.ring_at(Instant::now() + pause);
-            let (due, changed) = (pin!(self.alarm.wait()), pin!(self.staged.changed.notified()));
-            if stop.run_until_cancelled(select(due, changed)).await.is_none() {
-                break;
+            if let Some(pause) = pause {
+                self.alarm.ring_at(Instant::now() + pause);
+            }
+            tokio::select! {
+                () = stop.cancelled() => break,
+                () = self.alarm.wait() => {}
+                () = self.staged.changed.notified() => has_changes = true,
+                () = self.wait_for_timers(), if pause.is_none() => {}
             }
         }
         Ok(())
     }
 
-    /// Fires one batch of due timers, and returns how long to wait before checking again.
+    /// Waits until there may be timers that nothing has announced to this broker.
+    async fn wait_for_timers(&self) {
+        let interval = millis(self.config.pause_max_ms);
+        tokio::time::sleep(interval).await;
+        while !self.store.has_work(interval, |survey| survey.has_timers).await {
+            count_pass(LOOP, true);
+        }
+    }
+
+    /// Fires one batch of due timers, and returns how long to wait before checking again, or `None` if no timer is due soon.
+    ///
+    /// `has_changes` says whether changes from SQL were applied just before, and is set to whether more may be waiting. No
+    /// timer fires without that step while some are waiting, because one of them may be due earlier.
     async fn pass(
         &self,
         memory: &mut DedupMemory,
         lookback: &mut Lookback,
         backlog: &mut Option<Turns>,
-    ) -> BrokerResult<Duration> {
+        has_changes: &mut bool,
+    ) -> BrokerResult<Option<Duration>> {
         let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
+        let has_applied = std::mem::replace(has_changes, true);
         if self.is_paused.load(Ordering::Relaxed) || !self.limits.disk().has_space_for_accepted().await {
-            return Ok(millis(pause_max_ms));
+            return Ok(Some(millis(pause_max_ms)));
         }
         lookback.include(self.alarm.take_overdue());
         let begun = Instant::now().into_std();
         let seconds = lookback.seconds(self.store.has_old_versions(), begun);
-        let ahead_ms = self.store.next_timer_ms(seconds, millis(pause_max_ms)).await?.unwrap_or(f64::MAX);
+        let next = self.store.next_timer(seconds, millis(pause_max_ms)).await?;
+        let ahead_ms = next.ahead_ms.unwrap_or(f64::MAX);
         lookback.found(begun, -ahead_ms / 1000.0);
+        *has_changes = next.has_changes;
+        if next.has_changes && !has_applied {
+            return Ok(Some(Duration::ZERO));
+        }
         let is_late = -ahead_ms > BACKLOG_MS;
         if !is_late {
             *backlog = None;
         }
         if ahead_ms > 0.0 {
+            let head_start_ms = if self.peers.is_first() { 0 } else { HEAD_START_MS };
             // The delay is capped, because another broker may schedule an earlier timer and then die.
-            return Ok(millis(pause_max_ms.min(ahead_ms.ceil() as u32)));
+            return Ok(next
+                .ahead_ms
+                .map(|ms| millis(pause_max_ms.min((ms.ceil() as u32).saturating_add(head_start_ms)))));
         }
         let (rows_max, bytes_max) = (fire_batch.into(), fire_bytes_max.into());
         let due = match backlog {
@@ -199,10 +228,10 @@ impl TimerFire {
         let firings = if takes_long { long_work::run(|| plan(&due, &self.config)) } else { plan(&due, &self.config) };
         let has_fired = self.fire(&firings, memory).await?;
         if !has_fired && self.announcer.ready().has_peers() {
-            return Ok(millis(OVERTAKEN_PAUSE_MS.min(pause_max_ms)));
+            return Ok(Some(millis(OVERTAKEN_PAUSE_MS.min(pause_max_ms))));
         }
         // A short delay lets timers with close due times share a commit.
-        Ok(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO })
+        Ok(Some(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO }))
     }
 
     /// Stores the messages of these timers, and records the failures of those that cannot be stored. Returns false

@@ -1,7 +1,7 @@
 //! Applies the timer changes that applications commit through the SQL functions `queen.push` and `queen.cancel_timer`.
 //!
 //! Those functions only insert rows into `queen.staged_timers`, so an application's transaction never locks a timer.
-//! The timer task applies the rows before it polls for due timers.
+//! The timer task applies the rows before it fires due timers.
 
 use std::sync::Arc;
 use std::time::Instant;

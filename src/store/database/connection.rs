@@ -171,11 +171,12 @@ impl Drop for Connection {
 pub struct Transaction(Connection);
 
 impl Transaction {
-    pub(in crate::store) async fn begin(mut connection: Connection) -> Result<Transaction, Error> {
+    /// `sql` is `BEGIN`, which statements that set up the transaction may follow.
+    pub(in crate::store) async fn begin(mut connection: Connection, sql: SqlStr) -> Result<Transaction, Error> {
         // Set the flag first: if the caller is cancelled during `BEGIN`, the transaction may exist and needs a
         // rollback.
         connection.in_transaction = true;
-        connection.execute("BEGIN").await?;
+        connection.execute(sql).await?;
         Ok(Transaction(connection))
     }
 

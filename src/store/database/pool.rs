@@ -172,7 +172,7 @@ impl Pool {
     }
 
     pub(in crate::store) async fn begin(&self) -> Result<Transaction, Error> {
-        Transaction::begin(self.checkout().await?).await
+        Transaction::begin(self.checkout().await?, SqlStr::from_static("BEGIN")).await
     }
 
     /// Waits up to two seconds for the connections in use, and closes all connections. Later checkouts fail. Returns

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
-use sqlx::Row;
 use sqlx::postgres::PgRow;
+use sqlx::{AssertSqlSafe, Row, SqlSafeStr};
 use uuid::Uuid;
 
 use crate::ids::{IdTimestamps, Offset, PartitionId, TenantId, TransactionHash};
@@ -142,17 +142,12 @@ impl AppendTxOptions {
 
 impl Store {
     pub async fn begin_append(&self, opening: AppendTxOptions) -> StoreResult<AppendTx> {
-        let mut tx = self.pool.begin().timed(opening.begin).await?;
         let settings =
             [("lock_timeout", opening.lock_timeout), ("idle_in_transaction_session_timeout", opening.idle_timeout)];
-        for (name, value) in settings.into_iter().filter_map(|(name, value)| Some((name, value?))) {
-            sqlx::query("SELECT set_config($1, $2, true)")
-                .bind(name)
-                .bind(value)
-                .execute(&mut *tx)
-                .timed(opening.begin)
-                .await?;
-        }
+        let mut sql = "BEGIN".to_owned();
+        sql.extend(settings.into_iter().filter_map(|(name, value)| Some(format!("; SET LOCAL {name} = '{}'", value?))));
+        let begin = async { Transaction::begin(self.pool.checkout().await?, AssertSqlSafe(sql).into_sql_str()).await };
+        let tx = begin.timed(opening.begin).await?;
         Ok(AppendTx {
             tx,
             xid: None,

@@ -79,6 +79,14 @@ const PLANNED: &str = batch_of!(
     "t.nth"
 );
 
+#[derive(Clone, Copy, Debug, sqlx::FromRow)]
+pub struct NextTimer {
+    /// The milliseconds until the timer is due, which are negative if it is overdue. `None` if no timer was found.
+    pub ahead_ms: Option<f64>,
+    /// Whether changes from SQL may be waiting. It is always true while dead rows would make the check expensive.
+    pub has_changes: bool,
+}
+
 impl Store {
     /// Reads up to `rows_max` due timers, oldest first, until their payloads reach `bytes_max`. Timers that another
     /// broker is firing are skipped. The query takes only shared row locks, so that two brokers running it concurrently
@@ -126,21 +134,22 @@ impl Store {
         self.due_timers(rows_max, bytes_max, lookback).await
     }
 
-    /// Returns the milliseconds until the next timer is due, which are negative if it is overdue. The query covers due
-    /// times from `lookback` seconds ago until `ahead` from now. The lower bound skips dead index entries, which
-    /// accumulate while a long transaction is open.
-    pub async fn next_timer_ms(&self, lookback: Option<f64>, ahead: Duration) -> StoreResult<Option<f64>> {
-        sqlx::query_scalar(concat!(
-            "SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
-             WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
+    /// Finds the next timer among those with due times from `lookback` seconds ago until `ahead` from now. The lower
+    /// bound skips dead index entries, which accumulate while a long transaction is open.
+    pub async fn next_timer(&self, lookback: Option<f64>, ahead: Duration) -> StoreResult<NextTimer> {
+        sqlx::query_as(concat!(
+            "SELECT (SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
+               WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
             within!("fire_at", "$1"),
             "AND",
             tenant_works!(),
-            "ORDER BY fire_at LIMIT 1",
+            "ORDER BY fire_at LIMIT 1) AS ahead_ms, CASE WHEN $3 THEN true ELSE \
+               (SELECT true FROM queen.staged_timers WHERE writer > '0'::xid8 ORDER BY writer DESC LIMIT 1) IS NOT NULL END AS has_changes",
         ))
         .bind(lookback)
         .bind(ahead.as_secs_f64())
-        .fetch_optional(&self.claims)
+        .bind(self.has_old_versions())
+        .fetch_one(&self.claims)
         .timed("finding the next timer")
         .await
     }

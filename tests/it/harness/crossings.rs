@@ -11,7 +11,7 @@
 //! | [`Deployment::stop_replication`], then [`Deployment::fail_over`] | Everything between the two calls is undone. |
 //! | [`Deployment::jump_clock`], then [`Deployment::correct_clock`] | None, except that stored times are off by the jump. |
 //! | [`Deployment::commit_late`] | The request takes effect, whatever its response says. |
-//! | [`Deployment::stall_staging`] | Brokers learn late of what applications commit from SQL. |
+//! | [`Deployment::stall_staging`] | Brokers learn late of the acks that applications commit from SQL. |
 
 mod bystanders;
 mod copied_timers;
@@ -43,7 +43,7 @@ pub const DELIVERY_LIMIT: Duration = Duration::from_secs(15);
 /// below the leases, delays and retention times of histories, so that none of those ends.
 pub const JUMP_SECONDS: i64 = 240;
 
-/// Stops the brokers' processing of staged rows while another session holds the advisory lock 7002. Reads are not blocked.
+/// Stops the brokers' processing of staged rows at the next ack, while another session holds the advisory lock 7002. Reads are not blocked.
 pub const STALLING_TRIGGER: &str = "
     CREATE OR REPLACE FUNCTION public.stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
       PERFORM pg_advisory_xact_lock_shared(7002); RETURN NULL; END $$;
@@ -392,7 +392,7 @@ impl Deployment {
         state.check(self.clients(), "a late commit").await;
     }
 
-    /// Keeps the brokers from reading what applications commit from SQL, as a large `queen.push_many` does. `queen.ack` still works.
+    /// Keeps the brokers from reading the acks that applications commit from SQL, as a large `queen.push_many` does. `queen.ack` still works.
     pub async fn stall_staging(&self) -> StagingStall<'_> {
         let state = State::store(&self.clients()[0]).await;
         self.db().execute(STALLING_TRIGGER).await;

@@ -14,14 +14,14 @@ const MESSAGES: usize = 48;
 const CLAIMS: &str = "AS has_more|AS locked|take_messages|receive_messages";
 const READS: &str = "u.bytes_max";
 
-struct Team {
+pub(super) struct Team {
     brokers: Vec<Broker>,
-    db: Database,
+    pub(super) db: Database,
     _server: Server,
 }
 
 impl Team {
-    async fn start(count: usize, set: fn(&mut Config)) -> Team {
+    pub(super) async fn start(count: usize, set: fn(&mut Config)) -> Team {
         let settings = "shared_preload_libraries = pg_stat_statements\npg_stat_statements.track_utility = off\nmax_connections = 80\n";
         let server = tokio::task::block_in_place(|| Server::configured(settings));
         let db = Database::of(&server, "costs").await;
@@ -37,11 +37,11 @@ impl Team {
         team
     }
 
-    async fn synchronize(&self) {
+    pub(super) async fn synchronize(&self) {
         self.db.synchronize(&Vec::from_iter(&self.brokers)).await;
     }
 
-    fn broker(&self, nth: usize) -> &Broker {
+    pub(super) fn broker(&self, nth: usize) -> &Broker {
         &self.brokers[nth % self.brokers.len()]
     }
 
@@ -49,17 +49,17 @@ impl Team {
         Sqs::new(self.broker(nth).address, Protocol::Json)
     }
 
-    async fn calls(&self, pattern: &str) -> usize {
+    pub(super) async fn calls(&self, pattern: &str) -> usize {
         let sql = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements WHERE query ~ $1 AND query !~ 'pg_stat_statements'";
         sqlx::query_scalar::<_, i64>(sql).bind(pattern).fetch_one(&self.db.pool).await.unwrap() as usize
     }
 
-    async fn reset(&self) {
+    pub(super) async fn reset(&self) {
         self.db.execute("SELECT pg_stat_statements_reset()").await;
     }
 
     /// Waits for messages on one broker, and acknowledges them on each in turn.
-    async fn consume(&self, queue: &str, at: usize, done: &Cell<usize>) {
+    pub(super) async fn consume(&self, queue: &str, at: usize, done: &Cell<usize>) {
         loop {
             let elsewhere = || done.get() / 3;
             if queue == "sqs" {

@@ -9,6 +9,7 @@ mod dedup_model;
 mod fairness;
 mod group_changes;
 mod kills;
+mod light_load;
 mod notifications;
 mod options;
 mod pacing;

@@ -14,9 +14,9 @@ async fn acks_are_carried_on_while_the_broker_that_is_awake_hangs() {
     let popped = broker.pop(&Pop::queue("q").group("g").all().lease(600)).await;
     let (mut hanging, mut app) = (application(&broker.db).await, application(&broker.db).await);
     hanging.execute("SELECT pg_advisory_lock(125779851964020)").await.unwrap();
-    // A broker that has just released the lock looks once more. Wait for its next periodic check, which is one of two statements.
-    let sql = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() \
-               AND query LIKE ANY (ARRAY['(SELECT ''message %', 'SELECT pg_current_snapshot()::text, EXISTS%']))";
+    // A broker that has just released the lock looks once more. Wait until it has done so, or has failed to take the lock.
+    let sql = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle' \
+               AND query LIKE ANY (ARRAY['(SELECT ''message %', 'WITH found AS MATERIALIZED ( SELECT *, sum(bytes)%']))";
     eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
     assert_eq!(ack_one(&mut app, &popped, 0, "dlq").await, Ok(true));
     eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;
@@ -59,21 +59,24 @@ async fn a_dead_letter_that_cannot_be_filed_holds_up_no_push() {
 
 /// The lock makes the application believe that a broker is polling, so it sends no notification.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_broker_checks_with_one_statement_and_still_finds_unannounced_messages() {
+async fn an_idle_broker_does_not_poll_and_still_finds_unannounced_messages() {
     let db = Database::migrated().await;
     let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
-    let passes_and_polls_for_acks = async || {
+    let passes_and_polls = async || {
         let text = client.get("/metrics/prometheus").await.text;
         let value = |series: &str| text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse::<u64>().ok());
         let passes = value(r#"regent_loop_passes_total{loop="staged",result="done"}"#)?;
-        Some((passes, value(r#"regent_db_statement_seconds_count{statement="taking staged acks"}"#)?))
+        Some((passes, value(r#"regent_db_statement_seconds_count{statement="looking for staged messages"}"#)?))
     };
-    let after = async |passes| {
-        eventually_some(PATIENCE, async || passes_and_polls_for_acks().await.filter(|now| now.0 > passes)).await
-    };
-    let (passes, polls) = after(1).await;
-    assert_eq!(after(passes + 1).await.1, polls);
+    let after =
+        async |passes| eventually_some(PATIENCE, async || passes_and_polls().await.filter(|now| now.0 > passes)).await;
+    // The broker does poll before its first survey, and while one is overdue.
+    eventually(3 * PATIENCE, async || {
+        let (passes, polls) = after(1).await;
+        after(passes + 1).await.1 == polls
+    })
+    .await;
 
     let mut other = db.pool.begin().await.unwrap();
     other.execute("SELECT pg_advisory_xact_lock(125779851964020)").await.unwrap();
@@ -126,6 +129,30 @@ async fn a_long_backlog_fails_neither_a_first_pop_nor_a_seek() {
     let (_, seek) =
         tokio::join!(broker.pop(&pop), broker.post_json("/api/v1/consumer-groups/h/queues/q/seek", &to_end));
     seek.expect(200);
+}
+
+/// Storing is slow, as on a database with slow commits, so that new rows are waiting after each poll on any machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pushes_send_no_notification_while_they_keep_coming_and_none_is_forgotten_afterwards() {
+    let broker = TestBroker::start().await;
+    let (db, mut app) = (&broker.db, application(&broker.db).await);
+    slow_down_storing(db, 0.1).await;
+    let sql = "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' \
+        AND (classid::bigint << 32) + objid::bigint = 125779851964020 \
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))";
+    let is_polling = async || sqlx::query_scalar::<_, bool>(sql).fetch_one(&db.pool).await.unwrap();
+    let mut polling_in_a_row = 0;
+    eventually(3 * PATIENCE, async || {
+        db.execute("SELECT queen.push('busy', 'p', '1')").await;
+        polling_in_a_row = if is_polling().await { polling_in_a_row + 1 } else { 0 };
+        polling_in_a_row == 20
+    })
+    .await;
+    let mut open = app.begin().await.unwrap();
+    push(&mut *open, "q", "p", "silent").await;
+    eventually(PATIENCE, async || !is_polling().await).await;
+    open.commit().await.unwrap();
+    assert_eq!(broker.pop(&Pop::queue("q").group("g").all().wait_ms(20_000)).await.ids(), ["silent"]);
 }
 
 async fn slow_down_storing(db: &Database, seconds: f64) {

@@ -4,17 +4,20 @@ use reqwest::Method;
 use serde_json::json;
 use sqlx::{Executor, PgConnection};
 
-use super::{ack_one, application, stored};
+use super::{ack, ack_one, application, stored};
 use crate::harness::crossings::STALLING_TRIGGER;
-use crate::harness::{Database, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
 
 /// Stops the broker's background processing of staged rows until the returned connection is dropped.
-async fn stall(db: &Database) -> PgConnection {
+async fn stall(broker: &TestBroker) -> PgConnection {
+    let db = &broker.db;
     let mut holder = application(db).await;
     db.execute(STALLING_TRIGGER).await;
     holder.execute("SELECT pg_advisory_lock(7002)").await.unwrap();
-    // An idle broker would not look for acks.
-    db.execute("SELECT queen.push('stalling', 'p', '1')").await;
+    // The trigger stops the broker at the next ack.
+    stored(broker, "stalling", "p", &["m"]).await;
+    let popped = broker.pop(&Pop::partition("stalling", "p").group("stalling").all()).await;
+    assert_eq!(ack(&mut holder, &popped.lease_id).await, Ok(1));
     eventually(PATIENCE, async || db.lock_waits("%queen.staged_acks%").await > 0).await;
     holder
 }
@@ -29,7 +32,7 @@ async fn the_delay_of_an_ack_does_not_return_after_a_seek() {
     let (db, pop) = (&broker.db, Pop::queue("q").group("g").all().wait_ms(20_000));
     stored(&broker, "q", "p", &["a"]).await;
     let popped = broker.pop(&pop).await;
-    let holder = stall(db).await;
+    let holder = stall(&broker).await;
     let postpone = sqlx::query("SELECT queen.ack($1, 'a', 'retry', delay_ms => 3600000)");
     postpone.bind(&popped.messages[0].lease_id).execute(&db.pool).await.unwrap();
     broker.post_json("/api/v1/consumer-groups/g/queues/q/partitions/p/seek", &json!({ "offset": 0 })).await.expect(200);
@@ -45,7 +48,7 @@ async fn dead_letters_from_sql_and_http_are_replayed_in_their_order() {
     let broker = TestBroker::start().await;
     let ids = ["a", "b", "c", "d", "e", "f", "g"];
     stored(&broker, "q", "p", &ids).await;
-    let (_holder, mut app) = (stall(&broker.db).await, application(&broker.db).await);
+    let (_holder, mut app) = (stall(&broker).await, application(&broker.db).await);
     for id in ids {
         let popped = broker.pop(&next()).await;
         if id == "d" {
@@ -68,7 +71,7 @@ async fn dead_letters_from_sql_and_http_are_replayed_in_their_order() {
 async fn a_dead_letter_does_not_outlive_its_queue() {
     let broker = TestBroker::start().await;
     stored(&broker, "q", "p", &["a"]).await;
-    let (holder, mut app) = (stall(&broker.db).await, application(&broker.db).await);
+    let (holder, mut app) = (stall(&broker).await, application(&broker.db).await);
     assert_eq!(ack_one(&mut app, &broker.pop(&next()).await, 0, "dlq").await, Ok(true));
     broker.delete_queue("q").await;
     drop(holder);
@@ -101,7 +104,7 @@ async fn a_large_push_does_not_hold_up_another_queue() {
 async fn counts_include_staged_messages_and_dead_letters() {
     let broker = TestBroker::start().await;
     stored(&broker, "q", "p", &["a", "b"]).await;
-    let (_holder, mut app) = (stall(&broker.db).await, application(&broker.db).await);
+    let (_holder, mut app) = (stall(&broker).await, application(&broker.db).await);
     assert_eq!(ack_one(&mut app, &broker.pop(&next()).await, 0, "dlq").await, Ok(true));
     broker.db.execute("SELECT queen.push('q', 'p', '1'), queen.push('q', 'new', '1')").await;
     let depth = broker.get("/api/v1/resources/queues/q/depth?group=g").await.expect(200).json();

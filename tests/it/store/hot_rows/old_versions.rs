@@ -236,7 +236,7 @@ async fn polls_resume_and_autovacuum_slows_only_while_vacuum_is_held_back() {
     assert_eq!(number(&db, slowed).await, 1);
 
     let lookback = Some(600.0);
-    assert_eq!(store.next_timer_ms(lookback, Duration::from_secs(1)).await.unwrap(), None);
+    assert_eq!(store.next_timer(lookback, Duration::from_secs(1)).await.unwrap().ahead_ms, None);
     assert!(store.due_timers(10, 1 << 20, lookback).await.unwrap().is_empty());
     assert_eq!(store.overdue(10, [lookback; 2]).await.unwrap().timers, 0);
 

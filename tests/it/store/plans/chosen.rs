@@ -113,6 +113,7 @@ const HOT: &[(&str, &str)] = &[
     ("looking for staged messages", "AS sight"),
     ("taking staged messages", "DELETE FROM queen.staged_messages"),
     ("taking staged acks", "DELETE FROM queen.staged_acks"),
+    ("the survey", "AS has_retention_work"),
 ];
 
 /// A broker's statements whose plan shows a fault, with the fault.
@@ -253,6 +254,10 @@ async fn load(broker: &Broker, db: &Database, ns: &str) {
     let push = "SELECT queen.push($1, 'p' || n, to_jsonb(n)) FROM generate_series(1, 30) n";
     sqlx::query(push).bind(kept).execute(&db.pool).await.unwrap();
     eventually(PATIENCE, async || db.row_counts().await["staged_messages"] == 0).await;
+    broker.push_ids("acked", "p", [ns]).await;
+    let popped = broker.pop(&Pop::partition("acked", "p").group("sql").all()).await;
+    sqlx::query("SELECT queen.ack($1::text)").bind(&popped.lease_id).execute(&db.pool).await.unwrap();
+    eventually(PATIENCE, async || db.row_counts().await["staged_acks"] == 0).await;
     // A transaction is another writer, so the pushes after it use the shared append.
     for round in ["a", "b", "c"] {
         let shared = &format!("{ns}.shared");

@@ -1,0 +1,72 @@
+//! Decides whether rows from SQL arrive often enough that polling is better than a `NOTIFY` for each transaction.
+
+use std::time::{Duration, Instant};
+
+/// Each poll that finds rows earns this much further polling. Polling therefore lasts only above 66 transactions a second.
+const CREDIT_PER_FIND: Duration = Duration::from_millis(15);
+/// Polling starts at this credit, which a short burst does not reach.
+const CREDIT_HIGH: Duration = Duration::from_millis(60);
+/// The longest pause of the applications that polling outlasts.
+const CREDIT_MAX: Duration = Duration::from_millis(100);
+
+/// A leaky bucket of polling time. It does not leak while the broker stores rows. Otherwise a database with slow commits,
+/// where `NOTIFY` itself keeps the rate low, would never reach the rate at which `NOTIFY` ends.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    credit: Duration,
+    polled_at: Option<Instant>,
+}
+
+impl Load {
+    pub(super) fn record_poll(&mut self, began: Instant, ended: Instant, has_found: bool) {
+        let (idle_until, earned) = if has_found { (began, CREDIT_PER_FIND) } else { (ended, Duration::ZERO) };
+        let idle = self.polled_at.replace(ended).map_or(Duration::ZERO, |at| idle_until.saturating_duration_since(at));
+        self.credit = (self.credit.saturating_sub(idle) + earned).min(CREDIT_MAX);
+    }
+
+    pub(super) fn is_high(&self) -> bool {
+        self.credit >= CREDIT_HIGH
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.credit.is_zero()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the load after 100 polls that found rows, and when the last one ended.
+    fn after_finds(pause_ms: u64, storing_ms: u64) -> (Load, Instant) {
+        let (mut load, mut now) = (Load::default(), Instant::now());
+        for _ in 0..100 {
+            let began = now + Duration::from_millis(pause_ms);
+            now = began + Duration::from_millis(storing_ms);
+            load.record_poll(began, now, true);
+        }
+        (load, now)
+    }
+
+    #[test]
+    fn only_short_pauses_between_rows_start_polling() {
+        assert!(!after_finds(20, 3).0.is_high());
+        assert!(after_finds(5, 3).0.is_high());
+        assert!(after_finds(0, 80).0.is_high(), "slow commits");
+    }
+
+    #[test]
+    fn polling_outlasts_a_short_pause_but_not_a_lower_rate() {
+        let (mut load, mut now) = after_finds(0, 1);
+        load.record_poll(now, now + CREDIT_MAX / 2, false);
+        assert!(!load.has_ended());
+        let has_ended = (0..10).any(|_| {
+            now += Duration::from_millis(50);
+            load.record_poll(now, now, false);
+            let has_ended = load.has_ended();
+            load.record_poll(now, now, true);
+            has_ended
+        });
+        assert!(has_ended);
+    }
+}
