@@ -155,6 +155,11 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> ResultCache<K, V> {
         Ok(found.and_then(|found| found.as_ref().map(|found| found.value.clone())))
     }
 
+    /// The last result of any age, for a query that can build on it.
+    pub fn latest(&self, key: &K) -> Option<V> {
+        self.0.lock().get(key)?.result.borrow().as_ref().map(|result| result.value.clone())
+    }
+
     /// Invalidates all results after a change to the data. Results of slow queries are only marked as expired, and are
     /// served until their refresh completes.
     pub fn invalidate(&self) {

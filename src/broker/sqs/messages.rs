@@ -1,5 +1,7 @@
 //! Describes, deletes and counts the messages of an SQS queue. All of this applies to the queue's default group.
 
+use std::sync::Arc;
+
 use super::receipts::{Leased, MessageCounts, ReceiptChange, ReceiptOutcome, Receipts, Received};
 use super::receiving::leased;
 use crate::broker::catalog::groups::GroupDirectory;
@@ -12,7 +14,7 @@ use crate::store::Store;
 use crate::store::catalog::groups::{Registration, StartAt};
 
 /// A queue with more partitions than this is counted through the cache.
-const EXACT_PARTITIONS_MAX: i64 = 5000;
+const EXACT_PARTITIONS_MAX: i64 = 256;
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -57,14 +59,14 @@ impl Messages {
 
     pub async fn count(&self, queue: &Queue) -> BrokerResult<MessageCounts> {
         let Some(group) = self.default_group(queue).await? else { return Ok(MessageCounts::default()) };
-        let (store, counted) = (self.store.clone(), queue.clone());
-        let count = async move { Ok(store.count_by_visibility(&counted, group).await?) };
         if !self.store.has_more_partitions_than(queue.id, EXACT_PARTITIONS_MAX).await? {
-            return count.await;
+            return Ok(self.store.count_by_visibility(queue, group).await?);
         }
         let key = (self.store.generation().current(), group);
+        let (store, counted, earlier) = (self.store.clone(), queue.clone(), self.receipts.counts.latest(&key));
+        let count = async move { Ok(Arc::new(store.count_since(&counted, group, earlier.as_deref()).await?)) };
         let cached = self.receipts.counts.get_or_wait(&key, self.store.statement_max(), count).await?;
-        cached.ok_or(BrokerError::overloaded("the queue's messages are being counted", 1))
+        cached.map(|marked| marked.counts).ok_or(BrokerError::overloaded("the queue's messages are being counted", 1))
     }
 
     /// Makes retention keep the queue's messages for a receiver that comes after other groups have completed them.

@@ -35,6 +35,18 @@ pub struct ScanStart {
     pub table_pages: u64,
 }
 
+impl ScanStart {
+    /// The mark of this scan, for a caller that keeps it in memory.
+    pub(in crate::store) fn mark(&self, pending: Vec<PartitionId>, full_scan: FullScan) -> ScanMark {
+        ScanMark { horizon: self.horizon, pending, full_scan }
+    }
+
+    /// Whether the mark of an earlier scan still holds. `BEGIN_SCAN` applies the same rule to a stored one.
+    pub(in crate::store) fn continues(&self, earlier: &ScanStart) -> bool {
+        self.basis == earlier.basis && self.horizon - earlier.horizon < 1_000_000_000
+    }
+}
+
 /// The last scan that read every partition of the queue.
 #[derive(Clone, Copy, Debug)]
 pub struct FullScan {

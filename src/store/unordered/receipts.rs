@@ -1,15 +1,11 @@
-//! Deletes received messages, changes their visibility, and counts a queue's messages by visibility.
+//! Deletes received messages, and changes their visibility.
 
 use chrono::DateTime;
 
-use super::DURING;
-use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
-use crate::store::catalog::queues::QueueRow;
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
+use crate::store::Store;
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
-use crate::store::timers::pending::pending_timers;
-use crate::store::{Store, newest};
 
 /// Identifies one receive of one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,13 +44,6 @@ pub enum ReceiptOutcome {
     TooLong,
     /// Another transaction has locked the message.
     Locked,
-}
-
-#[derive(Clone, Copy, Debug, Default, sqlx::FromRow)]
-pub struct MessageCounts {
-    pub visible: i64,
-    pub hidden: i64,
-    pub delayed: i64,
 }
 
 impl Store {
@@ -98,49 +87,5 @@ impl Store {
             }
         }
         Ok(outcomes)
-    }
-
-    pub async fn has_more_partitions_than(&self, queue: QueueId, limit: i64) -> StoreResult<bool> {
-        let sql = concat!("SELECT count(*) > $2 FROM ", descending_page!("$1", "NULL::text", "$2 + 1", "$3"));
-        sqlx::query_scalar(sql)
-            .bind(queue.0)
-            .bind(limit)
-            .bind(self.has_old_versions())
-            .fetch_one(&self.pool)
-            .timed(DURING)
-            .await
-    }
-
-    /// Counts the group's unfinished messages. This reads all partitions, deliveries and timers of the queue.
-    pub async fn count_by_visibility(&self, queue: &QueueRow, group: GroupId) -> StoreResult<MessageCounts> {
-        let (name, options) = (queue.qualified_name(), &queue.options);
-        sqlx::query_as(concat!(
-            "SELECT (coalesce(s.visible, 0) + t.due)::bigint AS visible, coalesce(s.hidden, 0)::bigint AS hidden, \
-               (coalesce(s.delayed, 0) + t.total - t.due)::bigint AS delayed \
-             FROM (SELECT sum(undelayed - handed + coalesce(d.unfinished - d.leased, 0)) AS visible, sum(d.leased) AS hidden, \
-                 sum(greatest(p.last_offset - undelayed, 0)) AS delayed FROM ",
-            descending_page!("$3", "NULL::text", "ALL", "$7"),
-            "LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
-            newest!("group_id", "$4"),
-            ") c ON true, \
-               queen.last_older_than(p.id, greatest(c.committed, p.log_start - 1), CASE WHEN $5 > 0 THEN p.last_offset END, \
-                 statement_timestamp(), $5) expired, \
-               greatest(c.handed_out, expired) handed, \
-               queen.last_undelayed(p.id, handed, p.last_offset, statement_timestamp(), $6) undelayed, \
-               queen.count_deliveries(p.id, $4, expired, c.handed_out, c.next_due) d) s, \
-             (SELECT count(*) AS total, count(*) FILTER (WHERE deliver_at <= statement_timestamp()) AS due FROM",
-            pending_timers!("queen.timers", "tenant = $1 AND queue = $2", ""),
-            "t) t"
-        ))
-        .bind(name.tenant.0)
-        .bind(name.name)
-        .bind(queue.id.0)
-        .bind(group.0)
-        .bind(if options.retention_enabled { options.retention_seconds } else { 0 })
-        .bind(options.delayed_processing)
-        .bind(self.has_old_versions())
-        .fetch_one(&self.pool)
-        .timed(DURING)
-        .await
     }
 }

@@ -22,7 +22,9 @@ use crate::broker::notify::announcer::Announcer;
 use crate::broker::unordered::Unordered;
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-pub use crate::store::unordered::receipts::{MessageCounts, Receipt, ReceiptChange, ReceiptOutcome};
+use crate::store::unordered::counts::MarkedCounts;
+pub use crate::store::unordered::counts::MessageCounts;
+pub use crate::store::unordered::receipts::{Receipt, ReceiptChange, ReceiptOutcome};
 pub use crate::store::unordered::send_keys::Sent;
 pub(super) use forward::{Forwarding, Leased};
 
@@ -73,7 +75,7 @@ pub struct Receipts {
     pub(in crate::broker) changers: Arc<[Batcher<changes::Changer>]>,
     pub(in crate::broker) appenders: Arc<[Batcher<appends::Appender>]>,
     /// The counts of large queues, by database generation and group.
-    pub(super) counts: ResultCache<(u64, GroupId), MessageCounts>,
+    pub(super) counts: ResultCache<(u64, GroupId), Arc<MarkedCounts>>,
     encryption: Encryption,
     store: Store,
 }

@@ -1,0 +1,147 @@
+//! Counts a group's unfinished messages by their visibility, for the attributes of an SQS queue.
+//!
+//! Each message group is a partition, which outlives its messages. A count therefore leaves a mark, as a scan does
+//! (`messages/scan_marks.rs`), and the next one reads only the partitions that were unfinished or have been written since.
+
+use super::DURING;
+use crate::ids::{GroupId, PartitionId, QueueId};
+use crate::store::catalog::queues::QueueRow;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partition_pages::descending_page;
+use crate::store::messages::scan_marks::{FullScan, ScanMark, ScanStart};
+use crate::store::timers::pending::pending_timers;
+use crate::store::{Store, newest};
+
+/// A count leaves no mark if more partitions are unfinished, and ignores one if more were written since.
+const MARKED_MAX: i32 = 20_000;
+
+/// Builds the count over the subquery `$partitions`, which is named `p`.
+macro_rules! count_in {
+    ($partitions:expr) => {
+        concat!(
+            "SELECT (coalesce(s.visible, 0) + t.due)::bigint AS visible, coalesce(s.hidden, 0)::bigint AS hidden, \
+               (coalesce(s.delayed, 0) + t.total - t.due)::bigint AS delayed, s.partitions, \
+               CASE WHEN coalesce(cardinality(s.unfinished), 0) <= $7 THEN coalesce(s.unfinished, '{}') END AS unfinished \
+             FROM (SELECT sum(undelayed - handed + coalesce(d.unfinished - d.leased, 0) - f.waiting) AS visible, \
+                 sum(d.leased) AS hidden, sum(greatest(p.last_offset - undelayed, 0) + f.waiting) AS delayed, count(*) AS partitions, \
+                 array_agg(p.id) FILTER (WHERE p.last_offset > handed OR d.unfinished > 0) AS unfinished FROM ",
+            $partitions,
+            "LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
+            newest!("group_id", "$4"),
+            ") c ON true, \
+               queen.last_older_than(p.id, greatest(c.committed, p.log_start - 1), CASE WHEN $5 > 0 THEN p.last_offset END, \
+                 statement_timestamp(), $5) expired, \
+               greatest(c.handed_out, expired) handed, \
+               queen.last_undelayed(p.id, handed, p.last_offset, statement_timestamp(), $6) undelayed, \
+               queen.count_deliveries(p.id, $4, expired, c.handed_out, c.next_due) d, \
+               LATERAL (SELECT count(*) AS waiting FROM queen.deliveries WHERE d.retry_at IS NOT NULL AND group_id = $4 \
+                 AND partition_id = p.id AND due_at > statement_timestamp() AND is_waiting \
+                 AND log_offset - 1 > (SELECT queen.finished_to(p.id, $4, expired, c.handed_out))) f) s, \
+             (SELECT count(*) AS total, count(*) FILTER (WHERE deliver_at <= statement_timestamp()) AS due FROM",
+            pending_timers!("queen.timers", "tenant = $1 AND queue = $2", ""),
+            "t) t"
+        )
+    };
+}
+
+const COUNT_ALL: &str = count_in!(descending_page!("$3", "NULL::text", "ALL", "$8"));
+const COUNT_LISTED: &str = count_in!(concat!(
+    "(SELECT n.* FROM unnest($8::bigint[]) AS u (id), LATERAL (SELECT * FROM queen.log_partitions WHERE",
+    newest!("id", "u.id"),
+    ") n WHERE (n.queue_id = $3) IS TRUE) p "
+));
+
+#[derive(Clone, Copy, Debug, Default, sqlx::FromRow)]
+pub struct MessageCounts {
+    pub visible: i64,
+    pub hidden: i64,
+    pub delayed: i64,
+}
+
+/// A count, and what makes the next one cheaper.
+#[derive(Debug)]
+pub struct MarkedCounts {
+    pub counts: MessageCounts,
+    mark: Option<(ScanStart, ScanMark)>,
+    /// Messages that were too old to count can count again if this option changes.
+    retention_seconds: i32,
+}
+
+#[derive(sqlx::FromRow)]
+struct CountRow {
+    #[sqlx(flatten)]
+    counts: MessageCounts,
+    partitions: i64,
+    /// `None` if there are more than [`MARKED_MAX`].
+    unfinished: Option<Vec<i64>>,
+}
+
+impl Store {
+    pub async fn has_more_partitions_than(&self, queue: QueueId, limit: i64) -> StoreResult<bool> {
+        let sql = concat!("SELECT count(*) > $2 FROM ", descending_page!("$1", "NULL::text", "$2 + 1", "$3"));
+        sqlx::query_scalar(sql)
+            .bind(queue.0)
+            .bind(limit)
+            .bind(self.has_old_versions())
+            .fetch_one(&self.pool)
+            .timed(DURING)
+            .await
+    }
+
+    /// Counts the group's unfinished messages. This reads all partitions, deliveries and timers of the queue.
+    pub async fn count_by_visibility(&self, queue: &QueueRow, group: GroupId) -> StoreResult<MessageCounts> {
+        Ok(self.count_among(queue, group, None).await?.counts)
+    }
+
+    /// Like [`Store::count_by_visibility`], but skips the partitions that have stayed finished since the `earlier` count.
+    pub async fn count_since(
+        &self,
+        queue: &QueueRow,
+        group: GroupId,
+        earlier: Option<&MarkedCounts>,
+    ) -> StoreResult<MarkedCounts> {
+        let start = self.begin_scan(group).await?.map(|(start, _)| start);
+        let retention_seconds = retention_of(queue);
+        let earlier = earlier.filter(|earlier| earlier.retention_seconds == retention_seconds);
+        let (mut listed, mut full_scan) = (None, None);
+        // Finding the written partitions reads those of all queues, which pays only if this queue has a fair share of them.
+        if let (Some(start), Some((earlier_start, mark))) = (&start, earlier.and_then(|earlier| earlier.mark.as_ref()))
+            && start.continues(earlier_start)
+            && start.table_pages < mark.full_scan.partitions
+            && let Some(written) = self.partitions_written_since(queue.id, mark, MARKED_MAX.into()).await?
+        {
+            let mut ids: Vec<i64> = written.iter().chain(&mark.pending).map(|partition| partition.0).collect();
+            ids.sort_unstable();
+            ids.dedup();
+            (listed, full_scan) = (Some(ids), Some(mark.full_scan));
+        }
+        let CountRow { counts, partitions, unfinished } = self.count_among(queue, group, listed).await?;
+        let mark = start.zip(unfinished).map(|(start, unfinished)| {
+            let full_scan = full_scan.unwrap_or(FullScan { at: start.at, partitions: partitions.unsigned_abs() });
+            let mark = start.mark(unfinished.into_iter().map(PartitionId).collect(), full_scan);
+            (start, mark)
+        });
+        Ok(MarkedCounts { counts, mark, retention_seconds })
+    }
+
+    async fn count_among(&self, queue: &QueueRow, group: GroupId, listed: Option<Vec<i64>>) -> StoreResult<CountRow> {
+        let name = queue.qualified_name();
+        let query = sqlx::query_as(if listed.is_some() { COUNT_LISTED } else { COUNT_ALL })
+            .bind(name.tenant.0)
+            .bind(name.name)
+            .bind(queue.id.0)
+            .bind(group.0)
+            .bind(retention_of(queue))
+            .bind(queue.options.delayed_processing)
+            .bind(MARKED_MAX);
+        let query = match listed {
+            Some(partitions) => query.bind(partitions),
+            None => query.bind(self.has_old_versions()),
+        };
+        query.fetch_one(&self.pool).timed(DURING).await
+    }
+}
+
+fn retention_of(queue: &QueueRow) -> i32 {
+    if queue.options.retention_enabled { queue.options.retention_seconds } else { 0 }
+}
