@@ -16,11 +16,12 @@ const HIGHEST_US: u64 = 3_600_000_000;
 /// A latency histogram in microseconds.
 pub struct Latency {
     histogram: Mutex<Option<Histogram<u64>>>,
+    longest_us: AtomicU64,
 }
 
 impl Default for Latency {
     fn default() -> Self {
-        Self { histogram: Mutex::new(Histogram::new_with_bounds(1, HIGHEST_US, 3).ok()) }
+        Self { histogram: Mutex::new(Histogram::new_with_bounds(1, HIGHEST_US, 3).ok()), longest_us: AtomicU64::new(0) }
     }
 }
 
@@ -37,16 +38,21 @@ impl Latency {
     /// Takes many samples under one lock.
     pub fn record_all(&self, samples_us: impl Iterator<Item = u64>) {
         if let Some(histogram) = self.lock().as_mut() {
-            for sample in samples_us {
-                histogram.saturating_record(sample);
-            }
+            let longest = samples_us.inspect(|sample| histogram.saturating_record(*sample)).max();
+            self.longest_us.fetch_max(longest.unwrap_or(0), Relaxed);
         }
+    }
+
+    /// Returns the longest sample since the previous call.
+    pub fn take_longest(&self) -> Duration {
+        Duration::from_micros(self.longest_us.swap(0, Relaxed))
     }
 
     /// Returns the quantiles and starts again without samples.
     pub fn take(&self) -> Quantiles {
         let empty = Self::default().lock().take();
-        Self { histogram: Mutex::new(std::mem::replace(&mut *self.lock(), empty)) }.quantiles()
+        let histogram = Mutex::new(std::mem::replace(&mut *self.lock(), empty));
+        Self { histogram, longest_us: AtomicU64::new(0) }.quantiles()
     }
 
     /// What is shown of it.

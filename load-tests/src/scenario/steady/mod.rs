@@ -1,9 +1,11 @@
 //! `steady`: the traffic of `million` at a fixed rate for half an hour, with retention, and with the database across a
-//! network. A short run at full load, before anything expires, sets the rate.
+//! network. A short run at full load, before anything expires, sets the rate. The report explains each stall.
 
 mod chart;
 mod distance;
+mod stalls;
 mod timeline;
+mod watch;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use crate::report::Report;
 use crate::run::{Phase, Run};
 use crate::sample::{Sampler, postgres};
 use timeline::Interval;
+use watch::Watch;
 
 const ACTIVE_PARTITIONS: u32 = 1_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +47,9 @@ pub struct SteadyArgs {
     /// The share of the short run's rate to offer.
     #[arg(long, value_name = "SHARE", default_value_t = 0.7, value_parser = positive, conflicts_with = "rate")]
     share_of_capacity: f64,
+    /// A delivery that takes longer than this is a stall. The report shows what the database and the machine did meanwhile.
+    #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = positive)]
+    stall: f64,
     /// Draw the run into this SVG file.
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
@@ -113,12 +119,21 @@ async fn measure(bench: &mut Bench, args: &SteadyArgs) -> Result<Report> {
     let (partitions, distance, retention) = (run.traffic.lanes, args.distance_ms, args.retention);
     let title = format!("{partitions} partitions, retention of {retention} s, database {distance} ms away");
     println!("{title}: offering {rate} messages per second\n{}", timeline::HEADING);
-    let (mut report, intervals) = long_run(bench, &run, workers, rate).await?;
+    let watch = Watch::start(&run, bench.common.database_url.as_deref().context("no database to watch")?).await?;
+    let measured = long_run(bench, &run, workers, rate).await;
+    // The stalls are printed even if the run has failed, because they may show why.
+    let stalls = watch.finish().await.map(|evidence| evidence.stalls(args.stall));
+    stalls.iter().flatten().for_each(|stall| println!("{stall}"));
+    let ((mut report, intervals), stalls) = (measured?, stalls?);
     write_chart(args, &title, &intervals)?;
 
     let rates = [("short_run_per_second", capacity), ("offered_per_second", Some(rate))];
     let figures = rates.into_iter().chain(timeline::last_third(&intervals));
     report.extra.extend(figures.map(|(name, value)| (name.to_owned(), json!(value))));
+    let unexplained = stalls.iter().filter(|stall| !stall.is_pause_of_machine).count();
+    report.extra.insert("stall_count".to_owned(), json!(stalls.len()));
+    report.extra.insert("stalls_without_pause".to_owned(), json!(unexplained));
+    report.extra.insert("stalls".to_owned(), json!({ "limit_seconds": args.stall, "periods": stalls }));
     report.series = intervals.iter().map(|interval| json!(interval)).collect();
     Ok(report)
 }
