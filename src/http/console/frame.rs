@@ -177,6 +177,7 @@ impl IntoResponse for PageError {
             }
             ApiError::Broker(BrokerError::Overloaded { .. }) => "The broker is handling too many requests",
             ApiError::Broker(BrokerError::Failed(_)) => "The request failed",
+            ApiError::Broker(BrokerError::Invalid(_)) => "Invalid request",
             ApiError::Broker(_) => "The broker is temporarily unavailable",
             _ => "Invalid request",
         };

@@ -12,6 +12,7 @@ use super::queue::{queue_not_found, queue_page};
 use super::text::{State as Health, duration, escaped, link};
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::options::conflicts::deletion_ages;
+use crate::broker::catalog::options::partition_limits::check_queue_kind;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::QueueOptions;
 use crate::http::error::{ApiError, ApiResult};
@@ -66,8 +67,11 @@ impl Editor {
         }
         let request = merge(changes).map_err(|error| ApiError::BadRequest(error.to_string()))?;
         // A value can be valid alone and conflict with another option. The error begins with the option's name.
+        let is_fifo =
+            self.queue.as_ref().and_then(|queue| queue.profile.0.as_ref()).is_some_and(|profile| profile.fifo);
+        let options = request.apply(self.queue.as_ref().map(|queue| queue.options.clone()));
         if self.errors.is_empty()
-            && let Err(error) = request.apply(self.queue.as_ref().map(|queue| queue.options.clone()))
+            && let Err(error) = options.and_then(|options| check_queue_kind(&options, is_fifo))
         {
             let text = format!("{error}.");
             let setting = settings().find(|setting| text.split(' ').next() == Some(setting.key));

@@ -109,8 +109,9 @@ async fn a_priority_that_is_changed_on_another_broker_takes_effect() {
 async fn configure_warns_about_a_priority_without_a_label() {
     let broker = TestBroker::start().await;
     for (namespace, is_idle) in [("", true), ("work", false)] {
-        let response = broker.configure("q", json!({ "priority": 1, "namespace": namespace })).await;
-        assert_eq!(response.to_string().contains("priority has no effect"), is_idle, "{response}");
+        let body = json!({ "queue": "q", "options": { "priority": 1, "namespace": namespace } });
+        let response = broker.configure_reply(&body).await.expect(200).text;
+        assert_eq!(response.contains("priority has no effect"), is_idle, "{response}");
     }
     let invalid = json!({ "queue": "q", "options": { "priority": "high" } });
     broker.configure_reply(&invalid).await.expect_refusal(&["priority"]);
