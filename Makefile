@@ -25,7 +25,7 @@ migration: ## Write the changed SQL functions of src/store into the newest unrel
 	@.ci/setup
 	@.ci/migration
 
-docs: ## Regenerate docs/configuration.md, docs/cli.md and docs/schema.sql
+docs: ## Regenerate docs/reference/configuration.md, docs/reference/cli.md and docs/reference/schema.sql
 	@.ci/setup
 	REGENT_UPDATE_DOCS=1 cargo test --locked --workspace --lib reference
 	cargo build --locked --package regent

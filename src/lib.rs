@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each layer imports only from the layers to its right, and from utilities such as [`ids`], [`input`], [`metrics`] and [`config`].
-//! `docs/ARCHITECTURE.md` gives an overview.
+//! `docs/internals/architecture.md` gives an overview.
 //!
 //! The modules are public for the binary, the tests and the benchmarks. They are not a stable interface.
 

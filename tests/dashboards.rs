@@ -124,10 +124,10 @@ fn panels_and_alerts_name_declared_metrics() {
             assert_eq!(undeclared(expression), Vec::<String>::new(), "{}: {expression}", panel.title);
         }
     }
-    let operations = ["operations", "monitoring", "failover", "memory", "storage", "tuning", "database", "runbooks"];
+    let operations = ["monitoring", "failover", "storage", "tuning", "database"];
     let security = ["security", "tokens", "tenants", "encryption"];
-    let pages = operations.into_iter().chain(security).map(|page| format!("docs/{page}.md"));
-    let others = ["grafana/README.md", "grafana/alerts/regent.rules.yml", "packaging/keda.yaml"];
+    let pages = operations.into_iter().chain(security).map(|page| format!("docs/operate/{page}.md"));
+    let others = ["docs/runbooks.md", "grafana/README.md", "grafana/alerts/regent.rules.yml", "packaging/keda.yaml"];
     for path in pages.chain(others.map(String::from)) {
         assert_eq!(undeclared(&read(&path)), Vec::<String>::new(), "{path}");
     }
@@ -251,12 +251,12 @@ fn every_alert_has_a_runbook() {
 
 #[test]
 fn the_table_of_metrics_is_right_about_kinds_and_labels() {
-    let table = read("docs/metrics.md");
+    let table = read("docs/reference/metrics.md");
     for metric in ALL {
         let labels: Vec<String> = metric.labels.iter().map(|(key, _)| format!("`{key}`")).collect();
         let kind = format!("{:?}", metric.kind).to_lowercase();
         let start = format!("| `{}` | {kind} | {} |", metric.name, labels.join(", "));
-        assert!(table.contains(&start), "docs/metrics.md: no row {start}");
+        assert!(table.contains(&start), "docs/reference/metrics.md: no row {start}");
     }
     assert_eq!(undeclared(&rows_of(&table)), Vec::<String>::new());
 }
@@ -264,7 +264,7 @@ fn the_table_of_metrics_is_right_about_kinds_and_labels() {
 /// Routes and statements are too many for a table, and queues have names of their own: it says so.
 #[test]
 fn the_table_of_labels_has_every_value() {
-    let table = read("docs/metrics.md");
+    let table = read("docs/reference/metrics.md");
     let rows: Vec<&str> = table.lines().skip_while(|line| *line != "## Labels").collect();
     for metric in ALL {
         for (label, values) in
@@ -274,7 +274,7 @@ fn the_table_of_labels_has_every_value() {
             let row = rows.iter().find(|row| row.starts_with(&start) && row.contains(&name));
             let is_missing = |value: &&&str| !row.is_some_and(|row| row.contains(&format!("`{value}`")));
             let missing: Vec<_> = values.iter().filter(is_missing).collect();
-            assert!(missing.is_empty(), "docs/metrics.md: {label} of {} lacks {missing:?}", metric.name);
+            assert!(missing.is_empty(), "docs/reference/metrics.md: {label} of {} lacks {missing:?}", metric.name);
         }
     }
 }

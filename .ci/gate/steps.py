@@ -66,7 +66,7 @@ STEPS = [
           "make", "curl", "jq", "openssl", "haproxy", PSQL, AWS, load=25),
     suite("observability", "Metrics, dashboards and alerts under Prometheus", ".ci/observability", "prometheus", load=25),
     suite("routing", "Routing to cells", f"tests/cells/routing {BROKER}", "haproxy", load=25),
-    suite("schema", "docs/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
+    suite("schema", "docs/reference/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
 ]
 
 

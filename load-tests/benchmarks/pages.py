@@ -10,10 +10,10 @@ from .losses import losses
 from .parts import PARTS
 from .results import FILE, BenchError, Results, load
 
-CHART = "docs/benchmarks-cpu.svg"
+CHART = "docs/reference/benchmarks-cpu.svg"
 REGIONS: dict[str, dict[str, Callable[[Results], str]]] = {
     "README.md": {"headline": tables.headline},
-    "docs/benchmarks.md": {
+    "docs/reference/benchmarks.md": {
         "setup": tables.setup,
         "noise": tables.noise,
         "sizing": tables.sizing,

@@ -1,4 +1,4 @@
-"""The published scenarios. If you change their conditions, update the prose of docs/benchmarks.md."""
+"""The published scenarios. If you change their conditions, update the prose of docs/reference/benchmarks.md."""
 
 from collections.abc import Callable
 from functools import partial

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
-FILE = "docs/benchmarks.json"
+FILE = "docs/reference/benchmarks.json"
 # The same threshold as in `regent-load compare`.
 CARRIED_MIN = 0.95
 

@@ -38,7 +38,7 @@ class Benchmarks(unittest.TestCase):
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
         self.root = Path(folder.name)
-        (self.root / "docs").mkdir()
+        (self.root / "docs/reference").mkdir(parents=True)
         for page, regions in pages.REGIONS.items():
             (self.root / page).write_text("".join(f"Before\n<!-- bench:{name} -->\n<!-- /bench -->\nAfter\n" for name in regions))
         self.results = tied_results(self.root)
@@ -62,10 +62,10 @@ class Benchmarks(unittest.TestCase):
         pages.write(self.root)
         self.change("regent", None, cpu_us=50)
         results.save(self.root, self.results)
-        self.assertRaisesRegex(BenchError, f"README.md, docs/benchmarks.md, {pages.CHART}", pages.check, self.root)
+        self.assertRaisesRegex(BenchError, f"README.md, docs/reference/benchmarks.md, {pages.CHART}", pages.check, self.root)
 
     def test_a_missing_marker_is_an_error(self) -> None:
-        self.edit("docs/benchmarks.md", "<!-- /bench -->", "")
+        self.edit("docs/reference/benchmarks.md", "<!-- /bench -->", "")
         self.assertRaisesRegex(BenchError, "must have the regions", pages.write, self.root)
 
     def test_sizing_gives_cores_and_gigabytes_only_for_a_carried_rate(self) -> None:

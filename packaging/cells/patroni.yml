@@ -1,4 +1,4 @@
-# Patroni settings for every PostgreSQL server of every cell. See docs/scaling.md.
+# Patroni settings for every PostgreSQL server of every cell. See docs/operate/scaling.md.
 # These environment variables hold what differs between servers, and the passwords:
 #
 #   PATRONI_SCOPE                       cell-a                  the name of the cell
@@ -11,7 +11,7 @@
 #   PATRONI_SUPERUSER_PASSWORD, PATRONI_REPLICATION_PASSWORD, PATRONI_RESTAPI_USERNAME, PATRONI_RESTAPI_PASSWORD
 #
 # PATRONI_ETCD_HOSTS needs an etcd that runs with --enable-v2. Use PATRONI_ETCD3_HOSTS only with a Patroni newer than 3.0
-# (docs/failover.md#set-up-failover).
+# (docs/operate/failover.md#set-up-failover).
 namespace: /regent/
 
 bootstrap:

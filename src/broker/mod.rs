@@ -175,7 +175,7 @@ impl Broker {
     }
 
     /// Handles `POST /api/v1/transaction`. All operations of the request commit atomically (invariant I10 in
-    /// `docs/ARCHITECTURE.md`).
+    /// `docs/internals/architecture.md`).
     pub async fn transact(
         &self,
         bundle: &Bundle<'_>,

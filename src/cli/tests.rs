@@ -68,7 +68,7 @@ fn the_command_reference_is_current() {
             page.push_str(&format!("\n```text\n{examples}\n```\n"));
         }
     }
-    assert_current("docs/cli.md", "Command reference", &page);
+    assert_current("docs/reference/cli.md", "Command reference", &page);
 }
 
 #[test]

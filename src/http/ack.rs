@@ -1,4 +1,4 @@
-//! `POST /api/v1/ack` and `POST /api/v1/ack/batch`. See `docs/protocol/ack.md`.
+//! `POST /api/v1/ack` and `POST /api/v1/ack/batch`. See `docs/reference/protocol/ack.md`.
 //!
 //! Both return 200 with one result per item, even if items failed. A body that cannot be decoded gets a 400, and none
 //! of it is applied.

@@ -1,4 +1,4 @@
-//! Converts errors to HTTP responses with an `{"error": …}` body and `Retry-After`. See `docs/protocol/errors.md`.
+//! Converts errors to HTTP responses with an `{"error": …}` body and `Retry-After`. See `docs/reference/protocol/errors.md`.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! The three pop routes. See `docs/protocol/pop.md`.
+//! The three pop routes. See `docs/reference/protocol/pop.md`.
 
 use std::time::Duration;
 

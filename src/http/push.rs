@@ -1,4 +1,4 @@
-//! `POST /api/v1/push`. The body is decoded without copying, and payloads stay raw bytes. See `docs/protocol/push.md`.
+//! `POST /api/v1/push`. The body is decoded without copying, and payloads stay raw bytes. See `docs/reference/protocol/push.md`.
 
 pub(super) mod delay;
 mod delayed;

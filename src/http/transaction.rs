@@ -1,4 +1,4 @@
-//! `POST /api/v1/transaction`. See `docs/protocol/transaction.md`, which also defines the response envelope.
+//! `POST /api/v1/transaction`. See `docs/reference/protocol/transaction.md`, which also defines the response envelope.
 //!
 //! A 200 means that the request was processed. The body says whether it was committed or rolled back.
 

@@ -145,7 +145,7 @@ use row_addresses::RowAddresses;
 /// `$column` must be the last column of the index.
 ///
 /// A long transaction makes PostgreSQL keep the dead versions of frequently updated rows, and a lookup with `=` reads
-/// them all. A backward scan usually finds the live version first (docs/adr/old-row-versions.md).
+/// them all. A backward scan usually finds the live version first (docs/internals/decisions/old-row-versions.md).
 macro_rules! newest {
     ($column:literal, $value:literal) => {
         concat!(" ", $column, " BETWEEN ", $value, " AND ", $value, " ORDER BY ", $column, " DESC LIMIT 1 ")

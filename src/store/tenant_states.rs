@@ -1,4 +1,4 @@
-//! The states of tenants that are being imported or moved to another cell (docs/adr/moving-tenants.md). A tenant
+//! The states of tenants that are being imported or moved to another cell (docs/internals/decisions/moving-tenants.md). A tenant
 //! without a state is served normally.
 //!
 //! The row of a tenant's state comes first in the lock order.
@@ -20,7 +20,7 @@ use crate::store::{Connection, Store};
 
 pub(super) const DURING: &str = "tenant states";
 
-/// The phases of a tenant that is being imported or moved between cells. docs/moving.md describes them.
+/// The phases of a tenant that is being imported or moved between cells. docs/operate/moving.md describes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum State {

@@ -7,7 +7,7 @@ import packages
 import pages
 from case import expect, wait_until
 
-PAGES = ("README.md", "docs/getting-started.md", "clients/typescript/README.md", "clients/python/README.md")
+PAGES = ("README.md", "docs/start/getting-started.md", "clients/typescript/README.md", "clients/python/README.md")
 
 
 def example(case, producer, consumer):

@@ -44,28 +44,30 @@ tables=$(psql "$DATABASE_URL" -Atc "SELECT relname FROM pg_class c WHERE relname
                                     AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)")
 for table in $tables; do
   echo "$table"
-  grep -qE "queen.$table ADD|\\`$table\\`" "$REPOSITORY/docs/database.md"
+  grep -qE "queen.$table ADD|\\`$table\\`" "$REPOSITORY/docs/operate/database.md"
 done
-grep '^ALTER TABLE' "$REPOSITORY/docs/database.md" | psql "$DATABASE_URL" -v ON_ERROR_STOP=1
+grep '^ALTER TABLE' "$REPOSITORY/docs/operate/database.md" | psql "$DATABASE_URL" -v ON_ERROR_STOP=1
 """
 
 ASSUMPTIONS = {
-    "docs/backup.md": Assumptions(before=PUSH_ORDER, after=ORDER_HAS_ARRIVED),
-    "docs/database.md": Assumptions(after=CHECK_PRIMARY_KEYS),
-    "docs/export.md": Assumptions(before=f"{PUSH_ORDER}; regent context set production --url localhost:6633", after=ORDER_HAS_ARRIVED),
-    "docs/export-format.md": Assumptions(before=f"{PUSH_ORDER}; regent export orders --output orders.jsonl"),
-    "docs/from-queen-mq.md": Assumptions(
+    "docs/operate/backup.md": Assumptions(before=PUSH_ORDER, after=ORDER_HAS_ARRIVED),
+    "docs/operate/database.md": Assumptions(after=CHECK_PRIMARY_KEYS),
+    "docs/operate/export.md": Assumptions(
+        before=f"{PUSH_ORDER}; regent context set production --url localhost:6633", after=ORDER_HAS_ARRIVED
+    ),
+    "docs/reference/export-format.md": Assumptions(before=f"{PUSH_ORDER}; regent export orders --output orders.jsonl"),
+    "docs/start/from-queen-mq.md": Assumptions(
         replacements=(("queen:6632", "localhost:6632"), ("regent:6632", "localhost:6633")),
         before=f"regent queue orders --create; curl 'localhost:6632/api/v1/pop/queue/orders?consumerGroup=billing'; {PUSH_ORDER}",
         after=ORDER_HAS_ARRIVED,
     ),
-    "docs/jobs.md": Assumptions(
+    "docs/guides/jobs.md": Assumptions(
         # A reader stops the consumer with Ctrl-C.
         replacements=(("regent consume", "regent consume --count 2"),),
         before="printf '#!/bin/sh\\ncat\\n' >resize; chmod +x resize",
         after="curl localhost:6632/api/v1/resources/queues/images | jq -e '.options.ordered == false'",
     ),
-    "docs/moving.md": Assumptions(
+    "docs/operate/moving.md": Assumptions(
         flags=TENANCY,
         replacements=(
             ("cell-a.example.com:6632", "localhost:6632"),
@@ -80,9 +82,9 @@ ASSUMPTIONS = {
         after=f'{ORDER_HAS_ARRIVED}; grep "$TENANT cell-b" tenants.map',
     ),
     # These copies make `make sql` use the ./data of this broker.
-    "docs/recipes.md": Assumptions(before='mkdir .ci; cp "$REPOSITORY/Makefile" .; cp "$REPOSITORY/.ci/sql" .ci'),
+    "docs/guides/recipes.md": Assumptions(before='mkdir .ci; cp "$REPOSITORY/Makefile" .; cp "$REPOSITORY/.ci/sql" .ci'),
     # tests/sqs/run repeats this page with authentication.
-    "docs/sqs.md": Assumptions(flags=("--sqs-secret", SECRET)),
-    "docs/tenants.md": Assumptions(flags=TENANCY, before=f"TENANT={TENANT} REGENT_TOKEN=unchecked"),
-    "docs/tokens.md": Assumptions(flags=("--jwt-enabled", "--jwt-secret", SECRET), before=f"secret={SECRET}"),
+    "docs/guides/sqs.md": Assumptions(flags=("--sqs-secret", SECRET)),
+    "docs/operate/tenants.md": Assumptions(flags=TENANCY, before=f"TENANT={TENANT} REGENT_TOKEN=unchecked"),
+    "docs/operate/tokens.md": Assumptions(flags=("--jwt-enabled", "--jwt-secret", SECRET), before=f"secret={SECRET}"),
 }

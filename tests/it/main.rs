@@ -1,7 +1,7 @@
 //! Integration tests. Most of them send HTTP requests to a broker on a real PostgreSQL server, and each has its own
 //! database.
 //!
-//! I1 to I15 in comments are the invariants in `docs/ARCHITECTURE.md`. Run about two tests per core concurrently,
+//! I1 to I15 in comments are the invariants in `docs/internals/architecture.md`. Run about two tests per core concurrently,
 //! because a test often waits for the database.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

@@ -1,5 +1,5 @@
 //! Memory is bounded whoever connects: a broker of its own, a crowd that wants much of it, and the bound that
-//! `docs/memory.md` names.
+//! `docs/operate/tuning.md` names.
 
 mod every_route;
 mod listings;
@@ -24,7 +24,7 @@ const USED: &str = "regent_request_memory_bytes";
 /// No time-out helps.
 const PATIENT: (&str, &str) = ("REGENT_CLIENT_TIMEOUT_MS", "600000");
 
-/// `docs/memory.md`, for these settings.
+/// `docs/operate/tuning.md`, for these settings.
 fn documented() -> usize {
     let connections_mib = CROWD.div_ceil(2);
     let whole = 100 + REQUESTS_MIB.max(8 * BODY_MIB) + 3 * CACHE_MIB + connections_mib;

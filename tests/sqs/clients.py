@@ -1,6 +1,6 @@
 """Checks boto3, Celery and sqs-consumer side by side. The arguments are the command that starts the Node.js example.
 
-`run` starts this in a folder with the Python examples of docs/sqs.md, and sets the endpoint and the credentials.
+`run` starts this in a folder with the Python examples of docs/guides/sqs.md, and sets the endpoint and the credentials.
 """
 
 import contextlib

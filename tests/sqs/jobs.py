@@ -1,4 +1,4 @@
-"""More tasks for the Celery application of docs/sqs.md."""
+"""More tasks for the Celery application of docs/guides/sqs.md."""
 
 import os
 import signal

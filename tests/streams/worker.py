@@ -10,7 +10,7 @@ async def main(url, batch):
     async with Queen(url) as queen:
         await (
             Stream.from_(queen.queue("payments"))
-            # These options are the ones that docs/clients.md asks for.
+            # These options are the ones that docs/guides/queen-mq-clients.md asks for.
             .window_tumbling(seconds=60, event_time=lambda message: message["data"]["at"], idle_flush_ms=0, on_late="include")
             .aggregate({"count": lambda _: 1, "sum": lambda payment: payment["amount"]})
             .map(lambda totals, window: {**totals, "start": window["windowStart"]})

@@ -197,7 +197,7 @@ fn undocumented_metrics(declarations: &str, documentation: &str) -> Vec<String> 
         .filter(|name| ["regent_", "queen_"].iter().any(|prefix| name.starts_with(prefix)))
         .filter(|name| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_'))
         .filter(|name| !documentation.contains(&format!("`{name}`")))
-        .map(|name| format!("src/metrics.rs: {name} has no row in docs/metrics.md"))
+        .map(|name| format!("src/metrics.rs: {name} has no row in docs/reference/metrics.md"))
         .collect()
 }
 
@@ -271,7 +271,7 @@ fn nothing_is_left_over() {
 #[test]
 fn metrics_are_documented() {
     let read = |path: &str| std::fs::read_to_string(root().join(path)).unwrap_or_default();
-    let found = undocumented_metrics(&read("src/metrics.rs"), &read("docs/metrics.md"));
+    let found = undocumented_metrics(&read("src/metrics.rs"), &read("docs/reference/metrics.md"));
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
@@ -331,7 +331,7 @@ mod each_rule_can_fail {
     #[test]
     fn papers_are_found() {
         finds(papers, "src/a.rs", concat!("// as `sp", "ec/push.md` says\n"));
-        passes(papers, "src/a.rs", "// see `docs/protocol/push.md`\n");
+        passes(papers, "src/a.rs", "// see `docs/reference/protocol/push.md`\n");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Locks and semaphores, built on the key-value store (`docs/protocol/locks.md`).
+//! Locks and semaphores, built on the key-value store (`docs/reference/protocol/locks.md`).
 //!
 //! A semaphore has numbered permits, and a lock has just one. A held permit is stored as the key `<name>#<number>` in a
 //! dedicated namespace. The key's version is the fencing token, and the permit ends when the key expires. There is no

@@ -1,5 +1,5 @@
 //! The key-value store: values by tenant, namespace and key, with versions, expiry and preconditions
-//! (`docs/protocol/kv.md`).
+//! (`docs/reference/protocol/kv.md`).
 //!
 //! Writes run in transactions, alone or together with pushes and acks. A transaction locks the key names, reads the
 //! rows, evaluates the writes in memory ([`decide`]) and stores the results ([`changes`]). Advisory locks are used,

@@ -1,5 +1,5 @@
 //! Enforces each tenant's permission to use keys and timers, its rate limits, and its storage quota
-//! (`docs/protocol/kv.md`).
+//! (`docs/reference/protocol/kv.md`).
 //!
 //! Usage is estimated from a periodic count of the tenant's rows plus this broker's changes since that count. This
 //! avoids updating a usage row on every write, but a tenant can slightly exceed its quota. Only requests trigger a

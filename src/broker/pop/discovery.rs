@@ -7,7 +7,7 @@
 //! pop depends only on the queues that have messages.
 //!
 //! The database stores the group's subscription to the label. When a matching queue is created later, the group is
-//! registered on it from the start, and cannot miss its first messages. See `docs/adr/discovery.md`.
+//! registered on it from the start, and cannot miss its first messages. See `docs/internals/decisions/discovery.md`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

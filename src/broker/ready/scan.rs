@@ -1,4 +1,4 @@
-//! One scan of a queue for the partitions in which a consumer group has unread messages (`docs/adr/ready-scans.md`).
+//! One scan of a queue for the partitions in which a consumer group has unread messages (`docs/internals/decisions/ready-scans.md`).
 //!
 //! Most queues fit into the first page. The scan of a *wide* queue, which does not, leaves a mark in the database, so
 //! that the next scan on any broker checks only the partitions that were written since or that had a backlog.

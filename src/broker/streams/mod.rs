@@ -1,4 +1,4 @@
-//! Stream queries (`docs/protocol/streams.md`). A query is a pipeline of operators that runs in the client and keeps
+//! Stream queries (`docs/reference/protocol/streams.md`). A query is a pipeline of operators that runs in the client and keeps
 //! its state in the broker.
 //!
 //! This module registers queries and serves their state. It also leases partitions without new messages, so that

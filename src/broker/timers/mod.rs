@@ -1,4 +1,4 @@
-//! Timers, which are messages that are stored when they become due (`docs/protocol/timers.md`).
+//! Timers, which are messages that are stored when they become due (`docs/reference/protocol/timers.md`).
 //!
 //! Scheduling and cancelling run through the transaction workers ([`changes`]). Any broker can [`fire`] a due timer.
 //! The transaction that stores the message also deletes or reschedules the timer.

@@ -1,5 +1,5 @@
 //! Export, import, and the copy passes of a tenant move. All three use the same JSON Lines format
-//! (docs/export-format.md).
+//! (docs/reference/export-format.md).
 //!
 //! `store/transfer/kinds.rs` describes each type of record. A new column or table for tenant data must be added there,
 //! or exports and moves lose that data.

@@ -1,5 +1,5 @@
 //! `regent move`: moves a tenant to another cell (a database with its brokers) while the tenant stays in use. See
-//! `docs/moving.md`.
+//! `docs/operate/moving.md`.
 
 mod cell;
 mod mover;

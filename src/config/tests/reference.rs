@@ -1,4 +1,4 @@
-//! Generates `docs/configuration.md` from the settings, and checks that the committed page is current.
+//! Generates `docs/reference/configuration.md` from the settings, and checks that the committed page is current.
 
 use std::path::Path;
 
@@ -86,7 +86,10 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
         &["PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"],
         "The PostgreSQL driver uses these standard variables for TLS options that `--database-url` leaves out.",
     ),
-    (&["PGSERVICEFILE", "PGSYSCONFDIR"], "Where to find the [connection service file](connecting.md), as in psql."),
+    (
+        &["PGSERVICEFILE", "PGSYSCONFDIR"],
+        "Where to find the [connection service file](../operate/connecting.md), as in psql.",
+    ),
     (
         &["SSL_CERT_FILE", "SSL_CERT_DIR"],
         "The certificate authorities that the broker trusts with `sslrootcert=system`, and for HTTPS calls to other services.",
@@ -107,7 +110,10 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
         &["REGENT_URL", "REGENT_TOKEN", "XDG_CONFIG_HOME", "HOME"],
         "Used only by the [client commands](cli.md), to find the broker, the token and the saved connections.",
     ),
-    (&["REGENT_HAPROXY", "REGENT_TENANT_MAP"], "Used only by [`regent move`](moving.md), to switch a tenant's route."),
+    (
+        &["REGENT_HAPROXY", "REGENT_TENANT_MAP"],
+        "Used only by [`regent move`](../operate/moving.md), to switch a tenant's route.",
+    ),
 ];
 
 fn code_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
@@ -174,7 +180,7 @@ fn the_configuration_reference_is_current() {
         code_list(ignored.copied().filter(|prefix| !prefix.starts_with("REGENT_"))),
         code_list(unused::OURS.iter().copied()),
     ));
-    assert_current("docs/configuration.md", "Configuration reference", &page);
+    assert_current("docs/reference/configuration.md", "Configuration reference", &page);
 }
 
 #[test]

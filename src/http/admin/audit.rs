@@ -1,4 +1,4 @@
-//! Lists the audit log of a tenant or of the whole cell. See `docs/security.md`.
+//! Lists the audit log of a tenant or of the whole cell. See `docs/operate/security.md`.
 
 use axum::response::Response;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Routes that list, delete, replay and purge dead letters. See `docs/protocol/dead-letters.md`.
+//! Routes that list, delete, replay and purge dead letters. See `docs/reference/protocol/dead-letters.md`.
 
 use axum::Json;
 use axum::extract::Path;

@@ -1,4 +1,4 @@
-//! Routes that empty a queue, erase a partition and remove one message. See `docs/protocol/erasure.md`.
+//! Routes that empty a queue, erase a partition and remove one message. See `docs/reference/protocol/erasure.md`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Routes that set a consumer group's start time, move its cursors (seek) and delete it. See `docs/protocol/groups.md`.
+//! Routes that set a consumer group's start time, move its cursors (seek) and delete it. See `docs/reference/protocol/groups.md`.
 
 use axum::Json;
 use axum::extract::{Path, RawQuery};

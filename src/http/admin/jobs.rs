@@ -1,4 +1,4 @@
-//! Routes that list, retry and dead-letter a group's jobs, and look up a message. See `docs/protocol/jobs.md`.
+//! Routes that list, retry and dead-letter a group's jobs, and look up a message. See `docs/reference/protocol/jobs.md`.
 
 use axum::extract::Path;
 use axum::http::StatusCode;

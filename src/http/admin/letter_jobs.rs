@@ -1,5 +1,5 @@
 //! Routes that count dead letters by error message, and that replay or delete many of them in a background job. See
-//! `docs/protocol/dead-letters.md`.
+//! `docs/reference/protocol/dead-letters.md`.
 
 use axum::extract::Path;
 use axum::http::StatusCode;

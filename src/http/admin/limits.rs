@@ -1,4 +1,4 @@
-//! Routes with which operators set the limits of tenants, and tenants read their own. See `docs/tenants.md`.
+//! Routes with which operators set the limits of tenants, and tenants read their own. See `docs/operate/tenants.md`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Routes with which `regent move` runs each step of moving a tenant to another cell. See `docs/move-steps.md`.
+//! Routes with which `regent move` runs each step of moving a tenant to another cell. See `docs/internals/moves.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Routes that create, configure, pause and delete queues. See `docs/protocol/queues.md`.
+//! Routes that create, configure, pause and delete queues. See `docs/reference/protocol/queues.md`.
 
 use axum::Json;
 use axum::extract::Path;

@@ -1,5 +1,5 @@
 //! Routes that read messages by offset without a lease, and that find the offset for a time. See
-//! `docs/protocol/reads.md`.
+//! `docs/reference/protocol/reads.md`.
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `GET /api/v1/messages/search`, which finds messages by id or payload text. See `docs/protocol/reads.md`.
+//! `GET /api/v1/messages/search`, which finds messages by id or payload text. See `docs/reference/protocol/reads.md`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,4 +1,4 @@
-//! `GET /api/v1/tail`, which streams a queue's new messages as JSON Lines. See `docs/protocol/reads.md`.
+//! `GET /api/v1/tail`, which streams a queue's new messages as JSON Lines. See `docs/reference/protocol/reads.md`.
 
 use std::time::{Duration, Instant};
 

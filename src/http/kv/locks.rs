@@ -1,4 +1,4 @@
-//! Locks and semaphores (`docs/protocol/locks.md`).
+//! Locks and semaphores (`docs/reference/protocol/locks.md`).
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! The key-value routes (`docs/protocol/kv.md`). A 200 means that the request was processed, and the body gives each
+//! The key-value routes (`docs/reference/protocol/kv.md`). A 200 means that the request was processed, and the body gives each
 //! operation's outcome.
 
 pub mod decode;

@@ -1,4 +1,4 @@
-//! The Amazon SQS protocol, translated to the broker's own operations. See `docs/sqs.md`.
+//! The Amazon SQS protocol, translated to the broker's own operations. See `docs/guides/sqs.md`.
 //!
 //! SQS requests bypass the router and its middleware, because the action and the signature may depend on the body.
 //!

@@ -1,4 +1,4 @@
-//! The routes of stream queries. See `docs/protocol/streams.md`.
+//! The routes of stream queries. See `docs/reference/protocol/streams.md`.
 
 mod cycle;
 mod decode;

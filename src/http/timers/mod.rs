@@ -1,4 +1,4 @@
-//! The timer routes (`docs/protocol/timers.md`). A 200 means that the request was processed, and `status` gives each
+//! The timer routes (`docs/reference/protocol/timers.md`). A 200 means that the request was processed, and `status` gives each
 //! operation's outcome.
 
 pub mod decode;

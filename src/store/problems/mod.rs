@@ -1,4 +1,4 @@
-//! Stores the list of problems, which all brokers share (`docs/adr/problems.md`).
+//! Stores the list of problems, which all brokers share (`docs/internals/decisions/problems.md`).
 
 pub mod checks;
 

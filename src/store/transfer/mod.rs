@@ -1,4 +1,4 @@
-//! Reads and writes a tenant's data as records, for exports, imports and moves between cells (docs/export.md).
+//! Reads and writes a tenant's data as records, for exports, imports and moves between cells (docs/operate/export.md).
 //!
 //! `kinds.rs` describes each kind of record once, and `statements.rs` derives the SQL from that description. Messages
 //! are the exception: they are stored in segments, which only the broker layer can unpack.

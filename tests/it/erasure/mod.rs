@@ -1,4 +1,4 @@
-//! Erasing a partition, emptying a queue and removing one message (`docs/protocol/erasure.md`).
+//! Erasing a partition, emptying a queue and removing one message (`docs/reference/protocol/erasure.md`).
 
 mod faults;
 mod interfaces;

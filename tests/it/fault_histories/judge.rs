@@ -1,5 +1,5 @@
 //! The checker, which compares the recorded events of a history with what is stored at its end. It is a pure function,
-//! so that `planted.rs` can test that it detects violations. I1 to I15 are the invariants in `docs/ARCHITECTURE.md`.
+//! so that `planted.rs` can test that it detects violations. I1 to I15 are the invariants in `docs/internals/architecture.md`.
 //!
 //! If a response was lost or requests overlapped, the checker accepts every order in which they may have taken effect.
 

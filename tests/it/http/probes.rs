@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 
 use crate::harness::{Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually};
 
-const OPERATIONS: &str = include_str!("../../../docs/operations.md");
+const OPERATIONS: &str = include_str!("../../../docs/operate/upgrade.md");
 const CELLS: &str = include_str!("../../../packaging/cells/haproxy.cfg");
 const KUBERNETES: &str = include_str!("../../../packaging/kubernetes.yaml");
 const COMPOSE: &str = include_str!("../../../packaging/compose.yaml");

@@ -1,4 +1,4 @@
-//! The examples of `docs/protocol` are what a broker answers: each page is sent to one over an empty database, in order.
+//! The examples of `docs/reference/protocol` are what a broker answers: each page is sent to one over an empty database, in order.
 //! The `README.md` there says what the placeholders mean.
 
 use std::collections::HashMap;
@@ -62,8 +62,8 @@ fn json_of(body: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_answers_what_the_pages_show() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/protocol");
-    let others = ["patterns.md", "move-steps.md", "move-copying.md"].map(|name| directory.with_file_name(name));
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    let (directory, others) = (docs.join("reference/protocol"), [docs.join("internals/moves.md")]);
     for page in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).chain(others) {
         let text = std::fs::read_to_string(&page).unwrap();
         let examples = examples(&text);

@@ -1,4 +1,4 @@
-//! Keys (`docs/protocol/kv.md`): versions, preconditions, expiry, and what commits with them.
+//! Keys (`docs/reference/protocol/kv.md`): versions, preconditions, expiry, and what commits with them.
 
 mod limits;
 mod linearizable;

@@ -1,4 +1,4 @@
-//! Moving a tenant to another cell (`docs/moving.md`).
+//! Moving a tenant to another cell (`docs/operate/moving.md`).
 
 mod command;
 mod fence;

@@ -1,11 +1,10 @@
-//! The examples of `docs/own-transaction.md` in SQL do what the page says. `tests/own-transaction/run` has the others.
+//! The examples of `docs/guides/own-transaction.md` in SQL do what the page says. `tests/own-transaction/run` has the others.
 
 use sqlx::AssertSqlSafe;
 
 use crate::harness::{Pop, TestBroker};
 
-const PAGE: &str = include_str!("../../../docs/own-transaction.md");
-const OPTIONS_PAGE: &str = include_str!("../../../docs/sql-options.md");
+const PAGE: &str = include_str!("../../../docs/guides/own-transaction.md");
 
 /// What a page shows in this language.
 fn shown(page: &'static str, language: &str) -> Vec<&'static str> {
@@ -21,7 +20,7 @@ async fn the_page_is_right() {
     let broker = TestBroker::start().await;
     let pop = Pop::queue("orders").group("payments").all().lease(600).wait_ms(10_000);
     let mut popped = None;
-    for block in shown(PAGE, "sql").into_iter().chain(shown(OPTIONS_PAGE, "sql")) {
+    for block in shown(PAGE, "sql") {
         if block.contains("<lease>") {
             popped = Some(broker.pop(&pop).await);
         }

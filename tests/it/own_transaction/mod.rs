@@ -1,5 +1,5 @@
 //! `queen.push` and `queen.ack`: messages and acknowledgements that commit with the application's own rows
-//! (`docs/own-transaction.md`).
+//! (`docs/guides/own-transaction.md`).
 
 mod ack;
 mod batches;

@@ -1,4 +1,4 @@
-//! The Amazon SQS protocol (`docs/sqs.md`). Most rules are in the tables of `cases/`, whose format `script.rs` describes.
+//! The Amazon SQS protocol (`docs/guides/sqs.md`). Most rules are in the tables of `cases/`, whose format `script.rs` describes.
 
 mod access;
 pub mod client;

@@ -1,4 +1,4 @@
-//! Timers (`docs/protocol/timers.md`): each message once, not early, whoever dies.
+//! Timers (`docs/reference/protocol/timers.md`): each message once, not early, whoever dies.
 
 mod backlogs;
 mod batches;

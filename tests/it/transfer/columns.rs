@@ -26,5 +26,9 @@ async fn every_table_and_column_has_been_considered() {
         !LEFT_OUT.split_whitespace().any(|known| known == table)
             && !CARRIED.split_whitespace().any(|known| known == format!("{table}:{columns}"))
     });
-    assert_eq!(unknown, [], "add these to src/store/transfer/kinds.rs or to docs/export.md, and then to this test");
+    assert_eq!(
+        unknown,
+        [],
+        "add these to src/store/transfer/kinds.rs or to docs/operate/export.md, and then to this test"
+    );
 }

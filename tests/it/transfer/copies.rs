@@ -187,7 +187,7 @@ async fn a_search_finds_the_partitions_that_changed_since_its_mark() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passes_follow_every_change_of_the_source() {
     let (source, target) = (furnished().await, keyed().await);
-    // docs/database.md offers this key to tools that need one.
+    // docs/operate/database.md offers this key to tools that need one.
     target.db.execute("ALTER TABLE queen.stream_shards ADD PRIMARY KEY (partition_id, state_id)").await;
     target.post(&path(&format!("records?{MOVE}")), "").await.expect(400);
     begin_import(&target).await;

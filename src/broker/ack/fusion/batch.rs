@@ -31,7 +31,7 @@ pub struct Fused<W> {
     pub advance: PositionalAdvance,
     pub waiter: W,
     /// The later requests in this batch that ack the same lease. A lease can end only once, so these requests are
-    /// processed separately after the batch commits (invariant I6 in `docs/ARCHITECTURE.md`).
+    /// processed separately after the batch commits (invariant I6 in `docs/internals/architecture.md`).
     pub followers: Vec<W>,
 }
 

@@ -1,4 +1,4 @@
-//! Routes that export and import data, and that copy a tenant to another cell. See `docs/protocol/transfer.md`.
+//! Routes that export and import data, and that copy a tenant to another cell. See `docs/reference/protocol/transfer.md`.
 
 pub mod copies;
 pub mod files;

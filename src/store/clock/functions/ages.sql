@@ -1,4 +1,4 @@
--- The age of rows that were written while the clock was ahead (docs/adr/wrong-clock.md).
+-- The age of rows that were written while the clock was ahead (docs/internals/decisions/wrong-clock.md).
 
 -- Returns the time from which retention counts the age of a row. For a row that is dated in the future, this is the first row of
 -- clock_marks after its transaction. A mark from a restored dump has another xmin, and is ignored. A frozen row keeps its 32-bit xmin, so

@@ -1,4 +1,4 @@
-//! Replaces the unique indexes of partitions, cursors, keys and timers with non-unique ones (`docs/adr/uniqueness.md`).
+//! Replaces the unique indexes of partitions, cursors, keys and timers with non-unique ones (`docs/internals/decisions/uniqueness.md`).
 //!
 //! This is not a migration, because it has to wait until no older broker is running. The database works after every
 //! step, and progress is read from PostgreSQL's system catalog, so any broker can resume the work.

@@ -1,4 +1,4 @@
-//! Delayed pushes from SQL: the model's rules, written from `docs/sql-options.md`, and the steps that use them.
+//! Delayed pushes from SQL: the model's rules, written from `docs/guides/own-transaction.md`, and the steps that use them.
 //!
 //! The model's clock counts hours. Time passes when a step moves the queue's timers into the past. Every timer is due in an hour of its
 //! own and fires alone, because the steps for seeks and retention need each message in a segment of its own.

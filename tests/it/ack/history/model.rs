@@ -1,5 +1,5 @@
 //! The reference model of a queue. It tracks the state of every message for every group, where the broker stores only a
-//! cursor. It is written from the protocol (`docs/protocol/ack.md`) and not from the broker's code.
+//! cursor. It is written from the protocol (`docs/reference/protocol/ack.md`) and not from the broker's code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The model's rules for retry delays and for `maxDeliveries`, written from `docs/protocol/ack.md`.
+//! The model's rules for retry delays and for `maxDeliveries`, written from `docs/reference/protocol/ack.md`.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The sequential model of one key or lock, written from `docs/protocol`: the valid responses to a request, and the
+//! The sequential model of one key or lock, written from `docs/reference/protocol`: the valid responses to a request, and the
 //! resulting state.
 
 use porcupine_rs::{Model, Operation, check_operations};

@@ -1,4 +1,4 @@
-//! The state of every message for every group, written from `docs/jobs.md`. A pop may deliver any message that is ready.
+//! The state of every message for every group, written from `docs/guides/jobs.md`. A pop may deliver any message that is ready.
 //!
 //! Time passes in whole hours. Leases and delays end at the half hour, so neither real time nor a clock jump ends one.
 

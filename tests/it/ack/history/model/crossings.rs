@@ -1,4 +1,4 @@
-//! The model's rules for copies of a queue, written from `docs/export.md`, and for a clock that was wrong.
+//! The model's rules for copies of a queue, written from `docs/operate/export.md`, and for a clock that was wrong.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The model's rules for erasures, written from `docs/protocol/erasure.md`.
+//! The model's rules for erasures, written from `docs/reference/protocol/erasure.md`.
 
 use super::{Headers, Log, Model};
 

@@ -1,4 +1,4 @@
-//! The model's rules for an operator's changes to jobs, written from `docs/protocol/jobs.md`.
+//! The model's rules for an operator's changes to jobs, written from `docs/reference/protocol/jobs.md`.
 
 use super::{Fate, Model};
 

@@ -1,4 +1,4 @@
-//! The model's rules for replays of dead letters, written from `docs/protocol/dead-letters.md`.
+//! The model's rules for replays of dead letters, written from `docs/reference/protocol/dead-letters.md`.
 
 use serde_json::json;
 

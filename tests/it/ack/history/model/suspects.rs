@@ -1,4 +1,4 @@
-//! The model's rules for deliveries without an ack, written from `docs/protocol/retries.md`.
+//! The model's rules for deliveries without an ack, written from `docs/reference/protocol/retries.md`.
 
 use super::{Lane, Model};
 use crate::ack::history::retries::Retries;
