@@ -1,6 +1,6 @@
 # The everyday commands. The scripts in .ci do the work, and also run on their own.
 
-.PHONY: help run cells test lint fmt migration docs check check-long bench sql release optimized package
+.PHONY: help run cells test lint fmt migration docs site check check-long bench sql release optimized package
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,6 +30,11 @@ docs: ## Regenerate docs/reference/configuration.md, docs/reference/cli.md and d
 	REGENT_UPDATE_DOCS=1 cargo test --locked --workspace --lib reference
 	cargo build --locked --package regent
 	docs/schema/generate "$${CARGO_TARGET_DIR:-target}/debug/regent"
+
+site: ## Build the manual as a website in target/site, and check its links. To browse it: ARGS=--serve
+	@.ci/install git python3
+	@python3 -c 'import ensurepip' 2>/dev/null || .ci/install python3-venv
+	@packaging/site/build $(ARGS)
 
 check: ## Run the CI gate. Only some steps: ARGS="lint console". Their names: ARGS=--list
 	@.ci/run $(ARGS)
