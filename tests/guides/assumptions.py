@@ -61,12 +61,7 @@ ASSUMPTIONS = {
         before=f"regent queue orders --create; curl 'localhost:6632/api/v1/pop/queue/orders?consumerGroup=billing'; {PUSH_ORDER}",
         after=ORDER_HAS_ARRIVED,
     ),
-    "docs/guides/jobs.md": Assumptions(
-        # A reader stops the consumer with Ctrl-C.
-        replacements=(("regent consume", "regent consume --count 2"),),
-        before="printf '#!/bin/sh\\ncat\\n' >resize; chmod +x resize",
-        after="curl localhost:6632/api/v1/resources/queues/images | jq -e '.options.ordered == false'",
-    ),
+    "docs/guides/jobs.md": Assumptions(after="curl localhost:6632/api/v1/resources/queues/images | jq -e '.options.ordered == false'"),
     "docs/operate/moving.md": Assumptions(
         flags=TENANCY,
         replacements=(
@@ -81,8 +76,6 @@ ASSUMPTIONS = {
         before=f"TENANT={TENANT}; {PUSH_ORDER}; {PUSH_AS_TENANT}; {START_HAPROXY}",
         after=f'{ORDER_HAS_ARRIVED}; grep "$TENANT cell-b" tenants.map',
     ),
-    # These copies make `make sql` use the ./data of this broker.
-    "docs/guides/recipes.md": Assumptions(before='mkdir .ci; cp "$REPOSITORY/Makefile" .; cp "$REPOSITORY/.ci/sql" .ci'),
     # tests/sqs/run repeats this page with authentication.
     "docs/guides/sqs.md": Assumptions(flags=("--sqs-secret", SECRET)),
     "docs/operate/tenants.md": Assumptions(flags=TENANCY, before=f"TENANT={TENANT} REGENT_TOKEN=unchecked"),

@@ -1,0 +1,100 @@
+"""Runs the guides' TypeScript and Python examples with the packaged clients.
+
+The blocks under a page's title are its setup. Each later section is one program, which begins with that setup. A comment
+`Prints: TEXT` names a line of its output. A worker that would run until Ctrl-C is stopped once all those lines have appeared in order.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import packages
+import pages
+from broker import Broker
+
+LANGUAGES = ("ts", "python")
+TIMEOUT_SECONDS = 120
+PRINTS = re.compile(r"(?://|#) Prints: (.*)")
+
+
+class Program(NamedTuple):
+    name: str
+    heading: str
+    text: str
+
+    def runs_until_stopped(self) -> bool:
+        return len(re.findall(r"\.work\w*\(", self.text)) > len(re.findall("untilEmpty|until_empty", self.text))
+
+
+def sections(page: str, language: str) -> dict[str, str]:
+    """The code by heading. The setup comes first, even if it is empty."""
+    found = {(packages.ROOT / page).read_text().partition("\n")[0].lstrip("# "): ""}
+    for heading, its_language, text in pages.blocks(page):
+        # tests/first-run/examples runs the programs for Queen MQ's client.
+        if its_language == language and "from queen " not in text:
+            found[heading] = found.get(heading, "") + text + "\n"
+    return found
+
+
+def programs(page: str, language: str) -> Iterator[Program]:
+    (_, setup), *others = sections(page, language).items()
+    if re.search("regent[-_]client", setup):
+        for number, (heading, text) in enumerate(others):
+            yield Program(re.sub(r"\W", "_", f"{page}_{number}"), heading, setup + text)
+
+
+def install(chosen: list[str]) -> dict[str, list[Path | str]]:
+    """Installs the clients, and compiles the pages' TypeScript with strict types. Returns the interpreter of each language."""
+    home = packages.node_project("pg@8", "@types/pg@8")
+    for folder in ("src", "dist"):
+        shutil.rmtree(home / folder, ignore_errors=True)
+    (home / "src").mkdir()
+    for page in chosen:
+        for program in programs(page, "ts"):
+            (home / f"src/{program.name}.ts").write_text(program.text)
+    # A section need not use everything in the setup.
+    packages.call("npm", "run", "build", "--", "--noUnusedLocals", "false", cwd=home)
+    return {"ts": ["node", home / "dist"], "python": [packages.python("psycopg[binary]==3.3.9", "pytest==9.2.0")]}
+
+
+def command(program: Program, language: str, installed: list[Path | str], folder: Path) -> list[Path | str]:
+    if language == "ts":
+        return [installed[0], f"{installed[1]}/{program.name}.js"]
+    (file := folder / f"{program.name}.py").write_text(program.text)
+    return [*installed, "-m", "pytest", "-q", file] if "def test_" in program.text else [*installed, file]
+
+
+def missing_lines(program: Program, output: Path) -> list[str]:
+    printed = iter(output.read_text(errors="replace").splitlines())
+    return [line for line in PRINTS.findall(program.text) if line not in printed]
+
+
+def failures(page: str, language: str, installed: list[Path | str], broker: Broker) -> Iterator[str]:
+    password = (broker.data_dir / "postgres.password").read_text().strip()
+    database = f"postgres://regent:{password}@127.0.0.1:{broker.postmaster()[1]}/regent"
+    variables = {"PATH": os.environ["PATH"], "REGENT_URL": broker.url, "DATABASE_URL": database, "PYTHONUNBUFFERED": "1"}
+    if tables := next(iter(sections(page, "sql").values())):
+        packages.call("psql", "-X", database, "--command", tables)
+    for program in programs(page, language):
+        output, deadline = broker.run_dir / f"{program.name}.output", time.monotonic() + TIMEOUT_SECONDS
+        with output.open("w") as file:
+            arguments = command(program, language, installed, broker.run_dir)
+            process = subprocess.Popen(arguments, cwd=broker.run_dir, env=variables, stdout=file, stderr=file)
+        try:
+            if program.runs_until_stopped():
+                while missing_lines(program, output) and process.poll() is None and time.monotonic() < deadline:
+                    time.sleep(0.05)
+                process.terminate()
+            process.wait(TIMEOUT_SECONDS)
+        except subprocess.TimeoutExpired:
+            pass
+        finally:
+            process.kill()
+        missing = missing_lines(program, output)
+        if process.wait() or missing:
+            yield f"{program.heading}, {language}: exit code {process.returncode}, missing lines {missing}\n{output.read_text()}"
