@@ -1,7 +1,9 @@
 import { Http, type HttpOptions } from "./http.js";
+import { encode } from "./json.js";
 import { Log, type Logger } from "./log.js";
 import { Outbox, outboxes } from "./outbox.js";
 import { Queue } from "./queue.js";
+import { Namespace } from "./source.js";
 import { runWorkers, type WorkerDefinition } from "./workers.js";
 
 export interface ClientOptions extends HttpOptions {
@@ -33,6 +35,12 @@ export class Regent {
     return new Queue(name, this.#http, this.#outbox, parse);
   }
 
+  /** The queues whose names begin with `name` and a dot, for workers that serve them by priority. `job.queue` tells them apart. */
+  namespace<T = unknown>(name: string, parse?: (data: unknown) => T): Namespace<T> {
+    if (typeof name !== "string" || name === "") throw new TypeError("a namespace needs a name");
+    return new Namespace(name, this.#http, parse);
+  }
+
   /** Runs the results of `queue.worker` and `queue.batchWorker` with one shutdown. An error that stops one of them stops all. */
   async work(workers: readonly WorkerDefinition[], options: { signal?: AbortSignal } = {}): Promise<void> {
     this.#http.log.unknownOptions("regent.work", options, ["signal"]);
@@ -42,6 +50,6 @@ export class Regent {
   /** Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429. */
   async request<R = unknown>(method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE", path: `/${string}`, body?: unknown): Promise<R> {
     if (!path.startsWith("/")) throw new TypeError("path must start with /");
-    return this.#http.send(method, path, JSON.stringify(body), { idempotent: method === "GET" });
+    return this.#http.send(method, path, body === undefined ? undefined : encode(body), { idempotent: method === "GET" });
   }
 }

@@ -83,7 +83,9 @@ export class Http {
       } catch (thrown) {
         signal?.throwIfAborted();
         const awaitsToken = purpose === "work" && this.#isStaleToken(thrown);
-        if (awaitsToken && performance.now() - (refusedAt ??= performance.now()) > this.timeoutMs) throw thrown;
+        // Only consecutive refusals count, because a token can expire again during a long outage.
+        refusedAt = awaitsToken ? (refusedAt ?? performance.now()) : undefined;
+        if (refusedAt !== undefined && performance.now() - refusedAt > this.timeoutMs) throw thrown;
         const error = awaitsToken ? new TokenError(thrown.message, thrown.status) : thrown;
         if (!(error instanceof UnavailableError)) throw error;
         const changedNothing = error.status === 429 || error instanceof TokenError;
@@ -94,6 +96,11 @@ export class Http {
         await sleep(delay, undefined, { signal });
       }
     }
+  }
+
+  /** Sends a worker's next requests to another broker, if there is one. */
+  moveWorkers(): void {
+    this.#current.work = (this.#current.work + 1) % this.#brokers.length;
   }
 
   /** A token function that has worked before may soon replace an expired token. */

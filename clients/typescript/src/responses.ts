@@ -1,6 +1,7 @@
 // Tells the broker's responses from those of a proxy, and refusals from trouble that passes.
 import { AuthError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
 import { decode } from "./json.js";
+import { explainRefusal } from "./old-brokers.js";
 import type { Reply } from "./transport.js";
 
 export interface Expectation {
@@ -24,7 +25,7 @@ export function field(body: unknown, name: string): unknown {
 /** Returns the parsed body, or undefined if there is none. Throws an `UnavailableError` if the request is worth repeating. */
 export function readResponse(request: string, reply: Reply, { purpose, accepts }: Expectation): unknown {
   const { status } = reply;
-  const body = parse(reply, purpose === "work" ? decode : JSON.parse);
+  const body = parse(reply, purpose === "push" ? JSON.parse : decode);
   if (status < 300 && (accepts?.(body) ?? true)) return body;
 
   const message = `${request}: HTTP ${status}${status < 300 ? ", but not from a broker" : ""}: ${reply.text.slice(0, 1000)}`;
@@ -37,7 +38,9 @@ export function readResponse(request: string, reply: Reply, { purpose, accepts }
     const limit = purpose === "work" && !fromBroker ? PROXY_RETRY_AFTER_MAX_MS : Infinity;
     throw new UnavailableError(message, status, Math.min(1000 * (Number(reply.retryAfter) || 0), limit));
   }
-  throw status === 403 ? new AuthError(message, status) : new RequestError(message, status);
+  if (status === 403) throw new AuthError(message, status);
+  const reason = explainRefusal(reply.text);
+  throw new RequestError(reason ? `${reason}: ${message}` : message, status);
 }
 
 function parse({ text, contentType }: Reply, parseJson: (text: string) => unknown): unknown {

@@ -36,6 +36,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[Parameter::new("name", Kind::Text, "Name of the queue, which may be empty").required()]])
         .returns(schemas::DELETED),
     route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause)
+        .deletes()
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
@@ -44,6 +45,7 @@ pub const ROUTES: &[Route] = &[
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue to one consumer group" => pause_group)
+        .deletes()
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT, CONFLICT]),
@@ -89,7 +91,8 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     }
     let conflicts = options::conflicts::early_expiry(&queue.options)
         .into_iter()
-        .chain(options::conflicts::idle_backoff(&queue.options));
+        .chain(options::conflicts::idle_backoff(&queue.options))
+        .chain(options::conflicts::idle_priority(&queue.options));
     let removed = removed.iter().map(|option| options::removed::warning(option));
     let warnings: Vec<String> =
         ignored.into_iter().map(|field| field.warning).chain(conflicts).chain(removed).collect();

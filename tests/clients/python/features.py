@@ -1,4 +1,4 @@
-"""Several queues, wrappers, batches, draining, later jobs and conflation."""
+"""Several queues, wrappers, batches, draining, later jobs, conflation, namespaces and waiting jobs."""
 
 import asyncio
 import contextlib
@@ -23,6 +23,25 @@ def several_queues_drain_together(t):
     t.call(t.queue.push(0))
     t.start(lambda: t.regent.work(*(queue.worker(t.handler(bounce)) for queue in queues), until_empty=True, stop=t.stop)).result(TIMEOUT)
     equal(t.seen, [0, 1, 2, 3, 4])
+
+
+@on_both_kinds
+def a_lost_lease_interrupts_only_its_queue(t):
+    async def hold(job):
+        t.seen.append(job.queue)
+        await t.interruption(job)
+        t.seen.append(f"{job.queue} ended")
+
+    t.gateway().faults["lease"].append(respond(200, {"success": False}))
+    other = t.regent.queue(f"{t.name}.next")
+    t.push("a")
+    t.call(other.push(1))
+    workers = [queue.worker(t.handler(hold), lease_seconds=lease, shutdown_seconds=0) for queue, lease in ((t.queue, 4), (other, 600))]
+    worker = t.start(lambda: t.regent.work(*workers, stop=t.stop))
+    until(lambda: t.seen.count(t.name) >= 2)
+    equal([line for line in t.seen if other.name in line], [other.name])
+    t.shut_down(worker)
+    until(lambda: f"{other.name} ended" in t.seen)
 
 
 @trial
@@ -221,6 +240,24 @@ def draining_leaves_delayed_and_retrying_jobs(t):
     equal((sorted(t.seen), t.depth()), ([*names, "b"], 1))
 
 
+@on_both_kinds
+def draining_keeps_a_job_after_a_shutdown_or_a_lost_lease(t):
+    async def handle(job):
+        await t.note(job)
+        await t.interruption(job)
+
+    gateway = t.gateway()
+    t.declare(retry_limit=0)
+    t.push("a")
+    worker = t.work(handle, until_empty=True, shutdown_seconds=0)
+    until(lambda: t.seen)
+    t.shut_down(worker)
+    gateway.faults["lease"].append(respond(200, {"success": False}))
+    t.drain(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), lease_seconds=4)
+    t.complete()
+    equal((t.seen, t.dead()), (["a"] * 3, {}))
+
+
 @trial
 def draining_gives_up_in_an_outage(t):
     t.gateway(timeout=1).faults["pop"] += [unavailable] * 9
@@ -279,6 +316,41 @@ def the_newest_job_replaces_one_that_lost_its_lease(t):
     t.push("a1")
     t.complete(handle, group="g", newest_only=True, lease_seconds=4)
     equal((set(t.seen), t.dead()), ({"a1", "a3"}, {}))
+
+
+@trial
+def declaring_labels_only_a_new_queue(t):
+    queue = t.regent.queue(f"{t.name}.urgent")
+    for options in ({"priority": 5}, {"namespace": "other"}, {"priority": 6}):
+        t.call(queue.declare(**options))
+        t.seen.append(admin.request("GET", f"/api/v1/resources/queues/{queue.name}")["namespace"])
+    equal(t.seen, [t.name, "other", "other"])
+
+
+@on_both_kinds
+def a_namespace_runs_batches_by_priority(t):
+    async def handle(jobs):
+        t.seen.append([(job.queue.removeprefix(t.name), job.data) for job in jobs])
+
+    for name, options in ((".bulk", {"ordered": t.ordered}), (".urgent", {"ordered": not t.ordered, "priority": 1})):
+        t.call(t.regent.queue(t.name + name).declare(**options))
+        t.call(t.regent.queue(t.name + name).push_many([[1], [2]]))
+    t.queue = t.regent.namespace(t.name, tuple[int])
+    t.drain(handle, size=2)
+    equal(t.seen, [[(name, (1,)), (name, (2,))] for name in (".urgent", ".bulk")])
+
+
+@on_both_kinds
+def draining_runs_a_waiting_job_after_its_batch(t):
+    async def handle(jobs):
+        t.seen.append([(job.id, job.dead_letters_before) for job in jobs])
+        if jobs[-1].id == "a2":
+            jobs[-1].fail(DeadLetter("no"))
+
+    t.push("a1", "a2")
+    t.call(t.queue.push(1, id="sum", partition="a", wait_for_earlier=True))
+    t.drain(handle, size=3, concurrency=2)
+    equal(t.seen, [[("a1", 0), ("a2", 0)], [("sum", 1)]])
 
 
 @trial

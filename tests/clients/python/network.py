@@ -4,6 +4,7 @@ import base64
 import contextlib
 import contextvars
 import json
+import math
 import os
 import socket
 import socketserver
@@ -80,6 +81,12 @@ def draining_leaves_a_broker_that_hangs(t):
 
 
 @trial
+def a_client_may_retry_without_limit(t):
+    t.gateway(timeout=math.inf).faults["push"].append(unavailable)
+    equal(t.call(t.queue.push(1)).status, "queued")
+
+
+@trial
 def failed_pops_do_not_move_pushes(t):
     first, second = t.gateway(), t.gateway()
     first.faults["pop"].append(unavailable)
@@ -111,6 +118,17 @@ def an_old_broker_is_named_unless_a_new_one_was_met(t):
     equal(t.seen, [])
     t.complete()
     equal((sorted(t.seen), t.has_logged("older than")), (["a1", "a2"], True))
+
+
+@trial
+def an_old_broker_ignores_no_limit_silently(t):
+    ignored = ["labelsFromName", "maxRatePerPartition", "priority"]
+    body = {"options": {}, "ignored": ignored, "warnings": [f"{name} is unknown and was ignored" for name in ignored]}
+    t.gateway().faults["configure"] += [respond(200, body)] * 2
+    t.call(t.queue.declare(priority=1, max_rate_per_partition=0))
+    equal((t.has_logged("priority needs Regent 0.6.0"), t.has_logged("labelsFromName")), (True, False))
+    with raises(RegentError, "max_rate_per_partition needs Regent 0.6.0"):
+        t.call(t.queue.declare(max_rate_per_partition=0.5))
 
 
 def relay(t, host, greet):

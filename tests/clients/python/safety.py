@@ -39,7 +39,7 @@ def a_hung_handler_fails_and_cannot_ack(t):
     t.declare(retry_limit=0)
     t.push("a1", "a2")
     t.work(handle, timeout_seconds=2)
-    until(lambda: t.seen == ["a2"] and t.has_logged("abandoned") and "time limit" in t.dead().get("a1", ""))
+    until(lambda: t.seen == ["a2"] and t.has_logged("abandoned") and "timed out" in t.dead().get("a1", ""))
     t.gate.set()
     until(lambda: t.seen == ["a2", "a1"])
 
@@ -211,6 +211,21 @@ def a_dead_letter_names_an_exit_and_its_causes(t):
     t.push("a1", "a2")
     t.complete(handle)
     equal([error.startswith("SystemExit: 2") and error.endswith("card declined") for error in t.dead().values()], [True, True])
+
+
+@trial
+def an_error_that_cannot_be_printed_fails_alone(t):
+    class ApiError(Exception):
+        def __getattr__(self, name):
+            raise KeyError(name)
+
+    async def handle(_job):
+        raise ApiError("card declined")
+
+    t.declare(retry_limit=0)
+    t.push("a1", "a2")
+    t.complete(handle)
+    equal(["ApiError" in error for error in t.dead().values()], [True, True])
 
 
 @trial

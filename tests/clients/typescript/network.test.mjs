@@ -61,6 +61,15 @@ describe("the network", { concurrency: true }, () => {
     assert.ok(s.warned(/token function failed.*unreachable/));
   });
 
+  scenario("a worker outlasts a stale token both before and after an outage", async (s) => {
+    const statuses = [204, 401, 502, 502, 502, 401];
+    const url = await s.proxy(({ route }) => route === "pop" && [statuses.shift(), ""]);
+    s.connect({ url, token: () => process.env.REGENT_TOKEN, timeoutMs: 500 });
+    await s.push("a");
+    await new Promise((resolve, reject) => s.work(resolve).catch(reject));
+    assert.deepEqual(statuses, []);
+  });
+
   scenario("a token function that hangs does not hang a push", async (s) => {
     s.connect({ token: never, timeoutMs: 100 });
     await assert.rejects(s.queue.push(1), { name: "UnavailableError", message: /token function/ });
@@ -96,6 +105,18 @@ describe("the network", { concurrency: true }, () => {
     s.connect({ url, ca });
     await s.queue.push("é");
     assert.equal((await s.receive(1))[0].data, "é");
+  });
+
+  scenario("a follow-up that is refused during a rolling upgrade fails no other push of its request", async (s) => {
+    await s.proxy(({ body }) => body.items.some((item) => item.headers) && [409, '{"error": "upgrade the broker"}', "application/json"]);
+    const [plain, followUp] = await Promise.allSettled([s.queue.push(1), s.queue.push(2, { waitForEarlier: true })]);
+    assert.deepEqual([plain.value?.status, followUp.reason?.status], ["queued", 409]);
+  });
+
+  scenario("an older database's refusal of a follow-up names the version", async (s) => {
+    const cause = new Error("queen.push: options.headers.queen-wait: names that start with queen- are reserved");
+    const connection = { query: () => Promise.reject(cause) };
+    await assert.rejects(s.queue.push(1, { waitForEarlier: true, connection }), { message: /waitForEarlier needs Regent 0\.6\.0/, cause });
   });
 
   onBothKinds("a worker refuses a broker that is too old, and hands its jobs back", async (s) => {
