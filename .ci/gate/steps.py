@@ -45,11 +45,12 @@ STEPS = [
         python3 -B -m unittest discover -b -s .ci/gate
         python3 -B -m unittest discover -b -s load-tests
         load-tests/bench --check""", "git", niceness=0),
+    check("site", "The manual's website, with its links and anchors", "packaging/site/build", "git", niceness=0),
     check("functions", "The migrated SQL functions match their source files", ".ci/migration --check", PSQL, niceness=0),
     check("scrape-intervals", "Alerts and panels at several scrape intervals", "tests/scrape-intervals", "prometheus"),
     # Nothing runs beside the tests, because their harness starts fewer of them while other processes want a core.
     Step("tests", "The Rust tests", "make test ARGS=--no-fail-fast", needs=("packages", "build"), packages=("make", "haproxy"),
-         after=("rust-client", "other-clients", "lint", "scripts", "functions", "scrape-intervals")),
+         after=("rust-client", "other-clients", "lint", "scripts", "site", "functions", "scrape-intervals")),
     # Clippy locks the build folder, so it starts after the tests. It uses the CPU time that the suites leave while they wait.
     Step("clippy", "Clippy", ".ci/lint --only-clippy", needs=("compiler",), after=("build", "tests"), niceness=19),
     suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "npm", "openssl", load=100),
@@ -62,11 +63,11 @@ STEPS = [
     suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", "npm", PSQL, AWS, load=25),
     suite("examples", "The Go and Java examples", f"tests/examples/run --binary {BROKER}", "go:golang-go", *JAVA, load=25),
     suite("programs", "The documented programs", f"tests/first-run/examples --binary {BROKER}", "make", "curl", "jq", PSQL, load=25),
-    suite("guides", "The manual's shell examples", f"tests/guides/run --binary {BROKER}",
-          "make", "curl", "jq", "openssl", "haproxy", PSQL, AWS, load=25),
+    suite("guides", "The manual's examples", f"tests/guides/run --binary {BROKER}",
+          "make", "curl", "jq", "git", "npm", "openssl", "haproxy", PSQL, AWS, load=25),
     suite("observability", "Metrics, dashboards and alerts under Prometheus", ".ci/observability", "prometheus", load=25),
     suite("routing", "Routing to cells", f"tests/cells/routing {BROKER}", "haproxy", load=25),
-    suite("schema", "docs/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
+    suite("schema", "docs/reference/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
 ]
 
 
