@@ -108,7 +108,6 @@ class Payloads(unittest.TestCase):
             (deleted(1), created | deleted),
             ([deleted(1)], list[created]),
             (dog(), cat | dog),
-            (kitten(), cat),
             (model(cat | dog, dog()), None),
             (model(dict[str, list[cat]], {"a": [kitten()]}), None),
         ):
@@ -121,6 +120,8 @@ class Payloads(unittest.TestCase):
 
         newer = make_dataclass("Line", [("size", Size), ("colour", str)])
         self.assertEqual(self.received(newer(Size.LARGE, "red"), Line), Line(Size.LARGE))
+        cat = create_model("Cat", name=(str, "Rex"))
+        self.assertEqual(self.received(create_model("Kitten", __base__=cat, weeks=(int, 9))(name="Tom"), cat), cat(name="Tom"))
         self.assertEqual(self.received(Page(rows=[1]), Page[int]).rows, [1])
 
     def test_the_headers_of_a_job_from_sqs_can_be_passed_on(self):

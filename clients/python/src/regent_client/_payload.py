@@ -24,8 +24,8 @@ def parse(kind: Any, data: Any) -> Any:
 
 def checked(kind: Any, value: Any) -> Any:
     """Returns what to send, or refuses a payload that a worker would receive with other values or classes."""
-    # A producer may have a class of its own for the queue's payloads.
-    is_foreign = _has_fields(kind) and _class_of(kind) not in map(_class_of, type(value).__mro__)
+    # A producer may have a class of its own for the queue's payloads, such as a subclass. All its fields are sent.
+    is_foreign = _has_fields(kind) and _class_of(kind) is not _class_of(type(value))
     _check_classes(type(value) if is_foreign or kind in (Any, object, dict) else kind, value)
     if not hasattr(value, "__pydantic_serializer__"):
         return value
