@@ -1,10 +1,11 @@
+import { validateHeaderName, validateHeaderValue } from "node:http";
 import { unescape } from "node:querystring";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorText } from "./error-text.js";
 import { AuthError, UnavailableError } from "./errors.js";
 import type { Log } from "./log.js";
 import { readResponse, type Expectation } from "./responses.js";
-import { fetchTransport, privateTransport, type Reply, type Transport } from "./transport.js";
+import { fetchTransport, plainTransport, privateTransport, type Reply, type Transport } from "./transport.js";
 
 export interface HttpOptions {
   /** The broker, or several brokers of one database to fail over between. Default: `REGENT_URL`, or `http://127.0.0.1:6632`. */
@@ -116,13 +117,13 @@ export class Http {
     body: string | undefined,
     signal: AbortSignal,
   ): Promise<Reply> {
-    const headers = new Headers(this.#options.headers);
+    const headers = checkedHeaders(this.#options.headers);
     const token = await this.#token(signal);
     const authorization = token ? `Bearer ${token}`.trim() : broker.authorization;
-    // The error of `headers.set` would quote the token.
+    // The error of `fetch` would quote the token.
     if (authorization && /[^ -~]/.test(authorization)) throw new TypeError("the token has a character that is not allowed in a header");
-    if (authorization) headers.set("authorization", authorization);
-    if (body !== undefined) headers.set("content-type", "application/json");
+    if (authorization) headers.authorization = authorization;
+    if (body !== undefined) headers["content-type"] = "application/json";
     try {
       return await broker.transport(broker.url + path, { method, headers, body, signal });
     } catch (error) {
@@ -141,11 +142,24 @@ export class Http {
   }
 }
 
+/** Accepts what `fetch` accepts. An invalid header throws here, because an error of the transport would be retried. */
+function checkedHeaders(given: Record<string, string> | Iterable<[string, string]> | undefined): Record<string, string> {
+  const headers: Record<string, string> = {};
+  if (!given) return headers;
+  for (const [name, value] of Symbol.iterator in given ? given : Object.entries(given)) {
+    const text = String(value).trim();
+    validateHeaderName(name);
+    validateHeaderValue(name, text);
+    headers[name.toLowerCase()] = text;
+  }
+  return headers;
+}
+
 function brokerAt({ protocol, origin, pathname, username, password }: URL, secure: Transport): Broker {
   return {
     url: origin + pathname.replace(/\/+$/, ""),
     authorization: username || password ? `Basic ${Buffer.from(unescape(`${username}:${password}`)).toString("base64")}` : undefined,
-    transport: protocol === "https:" ? secure : fetchTransport,
+    transport: protocol === "https:" ? secure : plainTransport(),
   };
 }
 

@@ -1,6 +1,5 @@
-import type { IncomingMessage } from "node:http";
-import { Agent, request } from "node:https";
-import { text } from "node:stream/consumers";
+import http from "node:http";
+import https from "node:https";
 
 export interface Reply {
   status: number;
@@ -9,29 +8,56 @@ export interface Reply {
   text: string;
 }
 
-/** Makes one HTTP request. */
-export type Transport = (url: string, init: { method: string; headers: Headers; body?: string; signal: AbortSignal }) => Promise<Reply>;
+/** Makes one HTTP request. Header names are in lower case. */
+export type Transport = (
+  url: string,
+  init: { method: string; headers: Record<string, string>; body?: string; signal: AbortSignal },
+) => Promise<Reply>;
 
-/** The default, which follows the application's settings for `fetch`, such as a proxy. */
+/** An idle connection is closed before the 5 seconds after which many servers close it. */
+const AGENT_OPTIONS = { keepAlive: true, timeout: 4000 };
+const CONNECT_MS = 10_000;
+const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+/** Matches the source of the `fetch` of Node.js. Any other function is a wrapper, a mock, or that of another runtime. */
+const BUILT_IN_FETCH = /internal\/deps\/undici/;
+
+/** Follows the application's settings for `fetch`, such as a proxy or a client certificate. */
 export const fetchTransport: Transport = async (url, init) => {
   const response = await fetch(url, { ...init, redirect: "manual" });
   const { status, headers } = response;
   return { status, contentType: headers.get("content-type"), retryAfter: headers.get("retry-after"), text: await response.text() };
 };
 
+/** For `http://`. It avoids `fetch`, which takes twice the CPU time, unless the application has given that a proxy or replaced it. */
+export function plainTransport(): Transport {
+  const direct = nodeTransport(http.request, new http.Agent(AGENT_OPTIONS));
+  return (url, init) => (isFetchCustomized() ? fetchTransport : direct)(url, init);
+}
+
 /** Trusts only these certificate authorities, for which `fetch` has no option. */
 export function privateTransport(authorities: string | Uint8Array): Transport {
   const ca = Buffer.from(authorities);
   if (!ca.includes("-----BEGIN ")) throw new TypeError("ca must be the content of a PEM file, not its path");
-  const agent = new Agent({ ca, keepAlive: true, timeout: 4000 });
-  return async (url, { method, headers, body, signal }) => {
-    if (body !== undefined) headers.set("content-length", String(Buffer.byteLength(body)));
-    const response = await new Promise<IncomingMessage>((resolve, reject) => {
-      request(url, { method, headers: Object.fromEntries(headers), agent, signal }, resolve)
-        .on("error", reject)
-        .end(body);
+  return nodeTransport(https.request, new https.Agent({ ...AGENT_OPTIONS, ca }));
+}
+
+function isFetchCustomized(): boolean {
+  const dispatcher = (globalThis as { [DISPATCHER]?: object })[DISPATCHER];
+  return (dispatcher !== undefined && dispatcher.constructor.name !== "Agent") || !BUILT_IN_FETCH.test(String(globalThis.fetch));
+}
+
+function nodeTransport(send: typeof http.request, agent: http.Agent): Transport {
+  return (url, { method, headers, body, signal }) =>
+    new Promise((resolve, reject) => {
+      if (body !== undefined) headers["content-length"] = String(Buffer.byteLength(body));
+      const request = send(url, { method, headers, agent, signal, timeout: CONNECT_MS }, (response) => {
+        const { "content-type": contentType, "retry-after": retryAfter } = response.headers;
+        let text = "";
+        response.setEncoding("utf8").on("data", (chunk: string) => (text += chunk));
+        response.on("error", reject).on("end", () => resolve({ status: response.statusCode ?? 0, contentType, retryAfter, text }));
+      });
+      // Once connected, a long poll may be silent for longer.
+      request.on("timeout", () => request.socket?.connecting && request.destroy(new Error(`no connection within ${CONNECT_MS} ms`)));
+      request.on("error", reject).end(body);
     });
-    const { "content-type": contentType, "retry-after": retryAfter } = response.headers;
-    return { status: response.statusCode ?? 0, contentType, retryAfter, text: await text(response) };
-  };
 }

@@ -1,0 +1,37 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { Regent } from "../dist/index.js";
+
+const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+
+async function serve(t, listener) {
+  const server = createServer(listener);
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  return `http://127.0.0.1:${server.address().port}`;
+}
+
+const echoHeaders = (request, response) => response.setHeader("content-type", "application/json").end(JSON.stringify(request.headers));
+
+test("plain HTTP uses fetch only if the application has replaced it or given it a dispatcher", async (t) => {
+  const regent = new Regent({ url: await serve(t, echoHeaders), token: "t", headers: { Authorization: "replaced", "X-Tenant": "a" } });
+  const { authorization, "x-tenant": tenant, "user-agent": agentOfFetch } = await regent.request("GET", "/");
+  assert.deepEqual([authorization, tenant, agentOfFetch], ["Bearer t", "a", undefined]);
+
+  const mocked = t.mock.method(globalThis, "fetch", async () => Response.json("mocked"));
+  assert.equal(await regent.request("GET", "/"), "mocked");
+  mocked.mock.restore();
+
+  const original = globalThis[DISPATCHER];
+  globalThis[DISPATCHER] = { dispatch: () => assert.fail("reached the proxy") };
+  t.after(() => (globalThis[DISPATCHER] = original));
+  await assert.rejects(regent.request("POST", "/"), /reached the proxy/);
+});
+
+test("a response that breaks off is an outage, and an invalid header is not", async (t) => {
+  const url = await serve(t, (_, response) => response.writeHead(200, { "content-length": 9 }).write("[", () => response.destroy()));
+  await assert.rejects(new Regent({ url }).request("POST", "/"), { name: "UnavailableError" });
+  await assert.rejects(new Regent({ url, headers: { "bad name": "" } }).request("GET", "/"), { name: "TypeError" });
+});
