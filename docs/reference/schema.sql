@@ -75,8 +75,12 @@ CREATE TABLE queen.queues (
     profile                         jsonb,
     removed_options                 text[],
     options_removed_at              timestamptz,
+    max_concurrency_per_partition   integer NOT NULL DEFAULT 0,
+    max_rate_per_partition          double precision NOT NULL DEFAULT 0,
     PRIMARY KEY (id),
-    UNIQUE (tenant, name)
+    UNIQUE (tenant, name),
+    CONSTRAINT partition_limits_need_unordered
+        CHECK (NOT ordered OR max_concurrency_per_partition = 0 AND max_rate_per_partition = 0::double precision)
 );
 CREATE INDEX queues_by_namespace ON queen.queues (tenant, namespace, task) WHERE namespace IS NOT NULL;
 CREATE INDEX queues_by_redrive_target ON queen.queues ((profile ->> 'deadLetterQueue')) WHERE (profile ->> 'deadLetterQueue') IS NOT NULL;
@@ -251,7 +255,9 @@ CREATE TABLE queen.log_consumers (
     due_limits        integer[],
     released_end      bigint,
     last_error        bytea,
-    excused_attempts  integer
+    excused_attempts  integer,
+    running           bigint[],
+    rate_at           timestamptz
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
@@ -339,7 +345,8 @@ CREATE TABLE queen.deliveries (
     lease_id         uuid,
     first_at         timestamptz,
     last_error       bytea,
-    excused_attempts integer
+    excused_attempts integer,
+    is_waiting       boolean
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.2, autovacuum_vacuum_threshold = 20000,
         autovacuum_vacuum_insert_threshold = -1, autovacuum_vacuum_cost_delay = 0, toast.vacuum_truncate = off);
 ALTER TABLE queen.deliveries REPLICA IDENTITY FULL;
@@ -955,6 +962,7 @@ CREATE UNLOGGED TABLE queen.brokers (
     knows_job_queues    boolean NOT NULL DEFAULT false,
     uses_reported_at    timestamptz,
     serving_since       timestamptz,
+    knows_waiting_jobs  boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id)
 );
 
