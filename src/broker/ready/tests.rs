@@ -96,10 +96,18 @@ async fn a_hold_based_on_outdated_options_is_ignored() {
 }
 
 #[tokio::test]
-async fn a_hold_is_short_if_another_broker_came_meanwhile() {
-    let (index, group) = hold_during(|index| index.set_peers(true)).await;
-    assert!(!group.state().has_ready());
-    assert!(index.inner.deadlines.lock().first().is_some_and(|(at, ..)| *at <= Instant::now() + HOLD_MAX));
+async fn a_hold_is_short_if_another_broker_came_meanwhile_and_no_probe_watches_it() {
+    for (watched, is_short) in [(0, false), (10_000, true)] {
+        let (index, group) = hold_during(|index| {
+            index.set_peers(true);
+            let group = index.entry(QUEUE, GROUP);
+            (0..watched).for_each(|n| group.state().note_arrival(PartitionId(100 + n), false));
+        })
+        .await;
+        assert!(!group.state().has_ready());
+        let until = index.inner.deadlines.lock().first().map(|(at, ..)| *at);
+        assert_eq!(until.map(|at| at <= Instant::now() + HOLD_MAX), Some(is_short), "{watched} watched partitions");
+    }
 }
 
 #[tokio::test]
@@ -112,7 +120,7 @@ async fn the_rate_of_checks_of_held_partitions_is_bounded() {
     .await;
     let first =
         index.inner.deadlines.lock().first().map(|(at, ..)| at.saturating_duration_since(Instant::now()).as_secs());
-    assert!(first.is_some_and(|seconds| (25..=30).contains(&seconds)), "{first:?}");
+    assert!(first.is_some_and(|seconds| (145..=150).contains(&seconds)), "{first:?}");
 }
 
 #[tokio::test]
