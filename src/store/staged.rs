@@ -271,6 +271,16 @@ impl StagingConnection {
         with_timeout(self.response_timeout, open).timed("looking for staged messages").await
     }
 
+    /// Whether a commit waits for the lock that PostgreSQL holds during each commit with a `NOTIFY`.
+    pub async fn are_commits_queued(&mut self) -> StoreResult<bool> {
+        let queued = sqlx::query_scalar::<_, bool>(
+            "SELECT EXISTS (SELECT FROM pg_locks \
+               WHERE locktype = 'object' AND classid = 'pg_database'::regclass AND objid = 0 AND NOT granted)",
+        )
+        .fetch_one(&mut self.session);
+        with_timeout(self.response_timeout, queued).timed("looking for staged messages").await
+    }
+
     /// Keeps an idle connection from being closed by a proxy, and finds a broken one before a push has to wait for it.
     pub async fn ping(&mut self) -> StoreResult<()> {
         with_timeout(self.response_timeout, self.session.ping()).timed("ping").await

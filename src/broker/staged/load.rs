@@ -8,20 +8,38 @@ const CREDIT_PER_FIND: Duration = Duration::from_millis(15);
 const CREDIT_HIGH: Duration = Duration::from_millis(60);
 /// The longest pause of the applications that polling outlasts.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
+/// How long polling lasts once commits queue for `NOTIFY`, and how long the answer holds if they do not.
+const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A leaky bucket of polling time. It does not leak while the broker stores rows. Otherwise a database with slow commits,
-/// where `NOTIFY` itself keeps the rate low, would never reach the rate at which `NOTIFY` ends.
+/// where `NOTIFY` itself keeps the rate low, would never reach the rate at which `NOTIFY` ends. Acks need no
+/// durable commit of the broker, so for them only the queue of commits at the lock of `NOTIFY` shows the load.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     credit: Duration,
     polled_at: Option<Instant>,
+    /// When the broker last found that no commit was queued.
+    unqueued_at: Option<Instant>,
 }
 
 impl Load {
     pub(super) fn record_poll(&mut self, began: Instant, ended: Instant, has_found: bool) {
         let (idle_until, earned) = if has_found { (began, CREDIT_PER_FIND) } else { (ended, Duration::ZERO) };
         let idle = self.polled_at.replace(ended).map_or(Duration::ZERO, |at| idle_until.saturating_duration_since(at));
-        self.credit = (self.credit.saturating_sub(idle) + earned).min(CREDIT_MAX);
+        let left = self.credit.saturating_sub(idle);
+        self.credit = (left + earned).min(CREDIT_MAX.max(left));
+    }
+
+    pub(super) fn is_queue_check_due(&self, now: Instant) -> bool {
+        self.unqueued_at.is_none_or(|at| now.saturating_duration_since(at) >= QUEUE_CHECK_INTERVAL)
+    }
+
+    pub(super) fn record_queue_check(&mut self, now: Instant, are_commits_queued: bool) {
+        if are_commits_queued {
+            self.credit = QUEUE_CHECK_INTERVAL;
+        } else {
+            self.unqueued_at = Some(now);
+        }
     }
 
     pub(super) fn is_high(&self) -> bool {
@@ -53,6 +71,18 @@ mod tests {
         assert!(!after_finds(20, 3).0.is_high());
         assert!(after_finds(5, 3).0.is_high());
         assert!(after_finds(0, 80).0.is_high(), "slow commits");
+    }
+
+    #[test]
+    fn queued_commits_start_polling_for_a_limited_time() {
+        let (mut load, now) = after_finds(25, 1);
+        load.record_queue_check(now, true);
+        load.record_poll(now, now + QUEUE_CHECK_INTERVAL / 2, false);
+        assert!(load.is_high());
+        load.record_poll(now, now + QUEUE_CHECK_INTERVAL, false);
+        assert!(load.has_ended() && load.is_queue_check_due(now));
+        load.record_queue_check(now, false);
+        assert!(!load.is_queue_check_due(now) && load.is_queue_check_due(now + QUEUE_CHECK_INTERVAL));
     }
 
     #[test]

@@ -153,7 +153,11 @@ impl StagedWork {
         loop {
             let mut needs_lock = match wake {
                 Wake::Notification if !desk.never_sleeps() => {
-                    self.sweep(desk, &mut state).await?;
+                    let has_found = self.sweep(desk, &mut state).await?;
+                    if has_found && !is_busy(desk, &state) && state.load.is_queue_check_due(Instant::now()) {
+                        let are_commits_queued = desk.are_commits_queued().await?;
+                        state.load.record_queue_check(Instant::now(), are_commits_queued);
+                    }
                     is_busy(desk, &state)
                 }
                 Wake::Notification | Wake::Check => true,

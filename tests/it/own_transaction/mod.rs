@@ -14,6 +14,7 @@ mod older_brokers;
 mod order;
 mod push;
 mod rights;
+mod slow_commits;
 
 use serde_json::json;
 use sqlx::{Connection, Executor, PgConnection};
