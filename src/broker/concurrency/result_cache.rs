@@ -160,6 +160,14 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> ResultCache<K, V> {
         self.0.lock().get(key)?.result.borrow().as_ref().map(|result| result.value.clone())
     }
 
+    /// Replaces the result that [`Self::latest`] has returned with one that the caller has computed. It is already expired.
+    pub fn replace_latest(&self, key: &K, value: V) {
+        if let Some(entry) = self.0.lock().get_mut(key) {
+            entry.last_used = Instant::now();
+            entry.result.send_replace(Some(CachedResult { value, until: entry.last_used, cost: Duration::ZERO }));
+        }
+    }
+
     /// Invalidates all results after a change to the data. Results of slow queries are only marked as expired, and are
     /// served until their refresh completes.
     pub fn invalidate(&self) {

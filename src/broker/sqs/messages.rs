@@ -13,8 +13,10 @@ use crate::ids::{GroupId, QUEUE_MODE_GROUP};
 use crate::store::Store;
 use crate::store::catalog::groups::{Registration, StartAt};
 
-/// A queue with more partitions than this is counted through the cache.
-const EXACT_PARTITIONS_MAX: i64 = 256;
+/// The count of a queue with more partitions than this builds on the previous one.
+const PLAIN_PARTITIONS_MAX: i64 = 256;
+/// Counts are served from the cache only while they read more partitions or pages than this.
+const EXACT_READS_MAX: u64 = 5000;
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -59,11 +61,16 @@ impl Messages {
 
     pub async fn count(&self, queue: &Queue) -> BrokerResult<MessageCounts> {
         let Some(group) = self.default_group(queue).await? else { return Ok(MessageCounts::default()) };
-        if !self.store.has_more_partitions_than(queue.id, EXACT_PARTITIONS_MAX).await? {
+        if !self.store.has_more_partitions_than(queue.id, PLAIN_PARTITIONS_MAX).await? {
             return Ok(self.store.count_by_visibility(queue, group).await?);
         }
         let key = (self.store.generation().current(), group);
         let (store, counted, earlier) = (self.store.clone(), queue.clone(), self.receipts.counts.latest(&key));
+        if let Some(earlier) = earlier.as_deref().filter(|earlier| earlier.reads <= EXACT_READS_MAX) {
+            let marked = Arc::new(store.count_since(queue, group, Some(earlier)).await?);
+            self.receipts.counts.replace_latest(&key, marked.clone());
+            return Ok(marked.counts);
+        }
         let count = async move { Ok(Arc::new(store.count_since(&counted, group, earlier.as_deref()).await?)) };
         let cached = self.receipts.counts.get_or_wait(&key, self.store.statement_max(), count).await?;
         cached.map(|marked| marked.counts).ok_or(BrokerError::overloaded("the queue's messages are being counted", 1))

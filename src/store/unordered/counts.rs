@@ -62,6 +62,8 @@ pub struct MessageCounts {
 #[derive(Debug)]
 pub struct MarkedCounts {
     pub counts: MessageCounts,
+    /// The partitions that were counted, or the pages that were searched for them if those are more.
+    pub reads: u64,
     mark: Option<(ScanStart, ScanMark)>,
     /// Messages that were too old to count can count again if this option changes.
     retention_seconds: i32,
@@ -103,7 +105,7 @@ impl Store {
         let start = self.begin_scan(group).await?.map(|(start, _)| start);
         let retention_seconds = retention_of(queue);
         let earlier = earlier.filter(|earlier| earlier.retention_seconds == retention_seconds);
-        let (mut listed, mut full_scan) = (None, None);
+        let (mut listed, mut full_scan, mut pages) = (None, None, 0);
         // Finding the written partitions reads those of all queues, which pays only if this queue has a fair share of them.
         if let (Some(start), Some((earlier_start, mark))) = (&start, earlier.and_then(|earlier| earlier.mark.as_ref()))
             && start.continues(earlier_start)
@@ -113,7 +115,7 @@ impl Store {
             let mut ids: Vec<i64> = written.iter().chain(&mark.pending).map(|partition| partition.0).collect();
             ids.sort_unstable();
             ids.dedup();
-            (listed, full_scan) = (Some(ids), Some(mark.full_scan));
+            (listed, full_scan, pages) = (Some(ids), Some(mark.full_scan), start.table_pages);
         }
         let CountRow { counts, partitions, unfinished } = self.count_among(queue, group, listed).await?;
         let mark = start.zip(unfinished).map(|(start, unfinished)| {
@@ -121,7 +123,7 @@ impl Store {
             let mark = start.mark(unfinished.into_iter().map(PartitionId).collect(), full_scan);
             (start, mark)
         });
-        Ok(MarkedCounts { counts, mark, retention_seconds })
+        Ok(MarkedCounts { counts, reads: partitions.unsigned_abs().max(pages), mark, retention_seconds })
     }
 
     async fn count_among(&self, queue: &QueueRow, group: GroupId, listed: Option<Vec<i64>>) -> StoreResult<CountRow> {

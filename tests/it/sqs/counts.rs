@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::client::{Protocol, Sqs, text};
-use crate::harness::{Broker, Database, PATIENCE, Pop, Server, eventually, numbered, without_statistics};
+use crate::harness::{Broker, Database, Pop, Server, numbered, without_statistics};
 
 const GROUPS: usize = 1_000;
 
@@ -14,7 +14,7 @@ async fn a_count_skips_finished_groups_and_finds_every_change() {
     db.execute("CREATE EXTENSION pg_stat_statements").await;
     let broker = Broker::tuned(&db.url, without_statistics).await;
     let sqs = Sqs::new(broker.address, Protocol::Json);
-    let expect_counts = async |counts| eventually(3 * PATIENCE, async || sqs.counts("q").await == Ok(counts)).await;
+    let expect_counts = async |counts| assert_eq!(sqs.counts("q").await, Ok(counts));
     sqs.create("q", json!({})).await.unwrap();
     let groups = numbered("g", 0..GROUPS);
     broker.push(groups.iter().map(|group| json!({ "queue": "q", "partition": group, "payload": 1 })).collect()).await;
@@ -27,7 +27,6 @@ async fn a_count_skips_finished_groups_and_finds_every_change() {
     }
     expect_counts([0, 0, 0]).await;
 
-    // The statements are measured, and not the requests, because most of those are served from the cache.
     db.execute("SELECT pg_stat_statements_reset()").await;
     broker.push_ids("q", "g7", ["later"]).await;
     broker.push_ids("q", "new", ["later"]).await;
