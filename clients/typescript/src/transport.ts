@@ -1,3 +1,4 @@
+import { hasSubscribers } from "node:diagnostics_channel";
 import http from "node:http";
 import https from "node:https";
 
@@ -28,10 +29,11 @@ export const fetchTransport: Transport = async (url, init) => {
   return { status, contentType: headers.get("content-type"), retryAfter: headers.get("retry-after"), text: await response.text() };
 };
 
-/** For `http://`. It avoids `fetch`, which takes twice the CPU time, unless the application has given that a proxy or replaced it. */
+/** For `http://`. It avoids `fetch`, which takes twice the CPU time, unless the application has configured, traced or replaced that. */
 export function plainTransport(): Transport {
   const direct = nodeTransport(http.request, new http.Agent(AGENT_OPTIONS));
-  return (url, init) => (isFetchCustomized() ? fetchTransport : direct)(url, init);
+  // Only `fetch` decompresses a response.
+  return (url, init) => (isFetchCustomized() || "accept-encoding" in init.headers ? fetchTransport : direct)(url, init);
 }
 
 /** Trusts only these certificate authorities, for which `fetch` has no option. */
@@ -43,12 +45,33 @@ export function privateTransport(authorities: string | Uint8Array): Transport {
 
 function isFetchCustomized(): boolean {
   const dispatcher = (globalThis as { [DISPATCHER]?: object })[DISPATCHER];
-  return (dispatcher !== undefined && dispatcher.constructor.name !== "Agent") || !BUILT_IN_FETCH.test(String(globalThis.fetch));
+  if (dispatcher !== undefined && !isDefaultAgent(dispatcher)) return true;
+  return hasSubscribers("undici:request:create") || !BUILT_IN_FETCH.test(String(globalThis.fetch));
+}
+
+/** Whether this is an `Agent` of undici without options or interceptors. undici has no API for that, so any unknown shape counts as configured. */
+function isDefaultAgent(dispatcher: object): boolean {
+  if (dispatcher.constructor.name !== "Agent") return false;
+  const field = (name: string): unknown => {
+    const key = Object.getOwnPropertySymbols(dispatcher).find(({ description }) => description === name);
+    return key && Reflect.get(dispatcher, key);
+  };
+  const [options, factory] = [field("options"), field("factory")];
+  return (
+    Reflect.get(dispatcher, "dispatch") === Reflect.get(dispatcher.constructor.prototype as object, "dispatch") &&
+    typeof factory === "function" &&
+    factory.name === "defaultFactory" &&
+    typeof options === "object" &&
+    options !== null &&
+    Object.values(options).every((value) => value === undefined || value === Infinity)
+  );
 }
 
 function nodeTransport(send: typeof http.request, agent: http.Agent): Transport {
   return (url, { method, headers, body, signal }) =>
     new Promise((resolve, reject) => {
+      // `fetch` sends this too, and some firewalls refuse a request without it.
+      headers["user-agent"] ??= "node";
       if (body !== undefined) headers["content-length"] = String(Buffer.byteLength(body));
       const request = send(url, { method, headers, agent, signal, timeout: CONNECT_MS }, (response) => {
         const { "content-type": contentType, "retry-after": retryAfter } = response.headers;
