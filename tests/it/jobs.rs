@@ -337,3 +337,16 @@ async fn a_renewal_keeps_the_time_at_which_a_job_was_delivered() {
         assert!(pop.contains(&chrono::DateTime::parse_from_rfc3339(at.as_str().unwrap()).unwrap().timestamp_millis()));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_ack_of_a_job_that_an_operator_has_retried_has_lost_its_lease() {
+    let broker = with_queues(false).await;
+    for (queue, _) in KINDS {
+        broker.push_ids(queue, "p", ["m", "other"]).await;
+        let message = take(&broker, queue, "p", 2).await.remove(0);
+        act(&broker, queue, "retry", json!({ "partition": "p", "transactionId": "m" })).await.expect(200);
+        let body = json!({ "consumerGroup": "g", "acknowledgments": [message.item("completed")] });
+        let results = broker.post_json("/api/v1/ack/batch", &body).await.expect(200).json();
+        assert_eq!(results[0]["code"], "lease_lost", "{queue}: {results}");
+    }
+}

@@ -70,7 +70,10 @@ impl AckItem {
         self.is_probe
             && matches!(
                 result.outcome,
-                Err(AckError::AlreadyCommitted | AckError::InvalidLease | AckError::Unresolvable)
+                Err(AckError::AlreadyCommitted
+                    | AckError::InvalidLease
+                    | AckError::NotInLease
+                    | AckError::Unresolvable)
             )
     }
 }
@@ -95,6 +98,9 @@ pub enum AckError {
         "unresolvable: transaction not in the ack window (hash purged or never pushed); if leased, the message redelivers"
     )]
     Unresolvable,
+    /// The message is unfinished, but the item's lease holds only others. It has the released text of `Unresolvable`.
+    #[error("{}", AckError::Unresolvable)]
+    NotInLease,
     /// The commit failed, or its outcome is unknown.
     #[error("ack flush failed; lease will expire and redeliver")]
     FlushFailed,
@@ -127,7 +133,7 @@ impl AckError {
         match self {
             AckError::FlushFailed | AckError::Pool | AckError::Fenced(_) | AckError::Transient(_) => "retryable",
             AckError::AlreadyCommitted => "already_completed",
-            AckError::InvalidLease | AckError::ConsumerNotFound => "lease_lost",
+            AckError::InvalidLease | AckError::NotInLease | AckError::ConsumerNotFound => "lease_lost",
             AckError::LeaseRequired
             | AckError::Unresolvable
             | AckError::DlqRejected

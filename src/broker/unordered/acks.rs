@@ -152,14 +152,16 @@ impl Unordered {
                 let wanted = group.items(call).filter_map(|item| item.transaction).collect();
                 self.finished_near(group.partition, id, near, wanted).await.unwrap_or_default()
             }
-            None => HashSet::new(),
+            None => HashMap::new(),
         };
         let result = |(item, fate): (&AckItem, &Fate)| {
+            let is_finished = item.transaction.and_then(|hash| finished.get(&hash).copied());
             let outcome = match *fate {
                 Fate::Applied { is_dead_letter, .. } => Ok(Acked::Done { dlq: is_dead_letter }),
                 _ if in_doubt => Err(AckError::FlushFailed),
                 Fate::NoLease => Err(AckError::InvalidLease),
-                _ if !item.transaction.is_some_and(|hash| finished.contains(&hash)) => Err(AckError::Unresolvable),
+                _ if is_finished.is_none() => Err(AckError::Unresolvable),
+                _ if is_finished == Some(false) => Err(AckError::NotInLease),
                 _ if item.status == AckStatus::Completed => Ok(Acked::Noop),
                 _ => Err(AckError::AlreadyCommitted),
             };
@@ -172,14 +174,14 @@ impl Unordered {
         Settled { results: group.items(call).zip(fates).map(result).collect(), group: id }
     }
 
-    /// Returns those of the `wanted` ids that belong to a finished message close to the offset `near`.
+    /// Returns those of the `wanted` ids that belong to a message close to the offset `near`, and whether one is finished.
     async fn finished_near(
         &self,
         partition: PartitionId,
         group: GroupId,
         near: Offset,
         wanted: HashSet<TransactionHash>,
-    ) -> BrokerResult<HashSet<TransactionHash>> {
+    ) -> BrokerResult<HashMap<TransactionHash, bool>> {
         let (first, last) = (Offset((near.0 - NEAR_OFFSETS).max(0)), Offset(near.0 + NEAR_OFFSETS));
         let mut found = HashMap::new();
         for row in self.ack.statements().hashes.call(HashesOf(Span { partition, first, last })).await? {
@@ -191,6 +193,8 @@ impl Unordered {
         if !finished.is_empty() {
             self.ack.statements().await_standby().await?;
         }
-        Ok(finished.iter().filter_map(|offset| found.get(offset).copied()).collect())
+        let mut states: HashMap<TransactionHash, bool> = found.values().map(|hash| (*hash, false)).collect();
+        states.extend(finished.iter().filter_map(|offset| found.get(offset)).map(|hash| (*hash, true)));
+        Ok(states)
     }
 }
