@@ -21,6 +21,8 @@ use crate::store::messages::segments::{SegmentKey, Span};
 
 /// Only the newest copies are examined.
 const COPIES_MAX: usize = 20;
+/// Only this many of the partition's newest dead letters are searched.
+const LETTERS_MAX: i64 = 10_000;
 /// A search lists at most this many pages of segments, and decodes at most this many bytes.
 const PAGES_MAX: usize = 40;
 const DECODED_BYTES_MAX: usize = 128 << 20;
@@ -38,7 +40,7 @@ pub struct MessageFate {
     pub created_at: DateTime<Utc>,
     /// The state in each group, and the id of the replay if it is the state of one.
     pub groups: BTreeMap<String, (GroupState, Option<String>)>,
-    /// Whether the backlog was too large to search all of it for replays.
+    /// Whether the backlog or the dead letters were too many to search all of them for replays.
     pub is_cut: bool,
 }
 
@@ -78,7 +80,8 @@ impl Jobs {
         let (after, mut copies) = (fate.as_ref().map_or(Offset::NONE, |fate| fate.offset), Copies::new());
         let permit = self.inspection.scan_permit().await?;
         let is_cut = self.search_backlog(Span { partition, first: start, last: end }, after, id, &mut copies).await?;
-        copies.extend(self.store.dead_replays(partition, id, after, COPIES_MAX).await?);
+        let (dead, are_letters_cut) = self.store.dead_replays(partition, id, after, COPIES_MAX, LETTERS_MAX).await?;
+        copies.extend(dead);
         drop(permit);
         let (public_id, older) =
             (self.store.ids().partition(partition).to_string(), copies.len().saturating_sub(COPIES_MAX));
@@ -89,7 +92,7 @@ impl Jobs {
                 self.add_states(&mut fate, &copy, Some(copy_id)).await?;
             }
         }
-        Ok(fate.map(|fate| MessageFate { is_cut, ..fate }))
+        Ok(fate.map(|fate| MessageFate { is_cut: is_cut || are_letters_cut, ..fate }))
     }
 
     async fn add_states(

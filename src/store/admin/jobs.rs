@@ -106,26 +106,33 @@ impl Store {
         Ok(range.query::<(i64,)>(SQL.as_str(), None).fetch_one(&self.pool).timed("reading cursors").await?.0)
     }
 
-    /// Returns the offset and id of the newest dead letters after the offset `after` that are replays of the message `id`.
+    /// Returns the offset and id of the replays of the message `id` among the newest `scanned_max` dead letters after the
+    /// offset `after`, up to `limit` of them. Also returns whether the search has reached `scanned_max`.
     pub async fn dead_replays(
         &self,
         partition: PartitionId,
         id: &str,
         after: Offset,
         limit: usize,
-    ) -> StoreResult<Vec<(i64, String)>> {
-        let query = sqlx::query_as(
-            "SELECT log_offset, transaction_id FROM queen.dead_letters WHERE partition_id = $1 AND log_offset > $3 \
-               AND transaction_id <> $2 AND queen.is_letter_of($2, transaction_id, headers) ORDER BY log_offset DESC LIMIT $4",
+        scanned_max: i64,
+    ) -> StoreResult<(Vec<(i64, String)>, bool)> {
+        let query = sqlx::query_as::<_, (Vec<i64>, Vec<String>, bool)>(
+            "WITH newest AS MATERIALIZED (SELECT log_offset, \
+                 CASE WHEN transaction_id <> $2 AND queen.is_letter_of($2, transaction_id, headers) THEN transaction_id END AS copy_id \
+               FROM queen.dead_letters WHERE partition_id = $1 AND log_offset > $3 ORDER BY log_offset DESC LIMIT $5) \
+             SELECT coalesce(array_agg(log_offset), '{}'), coalesce(array_agg(copy_id::text), '{}'), (SELECT count(*) FROM newest) = $5 \
+             FROM (SELECT * FROM newest WHERE copy_id IS NOT NULL ORDER BY log_offset DESC LIMIT $4) copies",
         );
-        query
+        let (offsets, ids, is_cut) = query
             .bind(partition.0)
             .bind(id)
             .bind(after.0)
             .bind(limit as i64)
-            .fetch_all(&self.pool)
+            .bind(scanned_max)
+            .fetch_one(&self.pool)
             .timed("finding a dead letter")
-            .await
+            .await?;
+        Ok((offsets.into_iter().zip(ids).collect(), is_cut))
     }
 
     /// Finishes the jobs that come with a dead letter and stores it, and makes the others due. `jobs` must be sorted by

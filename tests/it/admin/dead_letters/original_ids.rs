@@ -28,3 +28,18 @@ async fn a_replay_is_found_and_changed_by_the_id_of_its_original() {
         assert!(letters.contains(&replay) && !letters.contains("bystander"), "{letters}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_search_for_dead_replays_is_bounded_and_says_so() {
+    let broker = TestBroker::start().await;
+    give_up(&broker, "q", "p", "g", &["order-57"]).await;
+    let path = "/api/v1/resources/queues/q/partitions/p/messages/order-57";
+    assert_ne!(broker.get(path).await.expect(200).json()["truncated"], true);
+    let others = "INSERT INTO queen.dead_letters (id, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, \
+           message_id, transaction_id, payload, reason, retry_count, message_created_at) \
+         SELECT gen_random_uuid(), queue_id, partition_id, n, group_name, queue_name, partition_name, \
+           message_id, 'other-' || n, payload, reason, retry_count, message_created_at \
+         FROM queen.dead_letters, generate_series(1, 10001) n";
+    broker.db.execute(others).await;
+    assert_eq!(broker.get(path).await.expect(200).json()["truncated"], true);
+}
