@@ -74,11 +74,8 @@ impl ReadyIndex {
     /// Offers the queue's leased and delayed partitions to pops again, because the queue's options have changed.
     pub fn reconsider(&self, queue: QueueId) {
         for group in self.states_of_queue(queue, ALL_PARTITIONS) {
-            let dropped = group.state().reconsider();
-            let mut deadlines = self.inner.deadlines.lock();
-            for (partition, until) in dropped {
-                deadlines.remove(&(until, group.key(), partition));
-            }
+            let changes = group.state().reconsider(Instant::now());
+            changes.into_iter().for_each(|(partition, change)| self.apply(&group, partition, Some(change)));
         }
         self.inner.keyed.wake_all(&WakeKey::Options(queue));
     }

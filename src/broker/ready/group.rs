@@ -24,6 +24,7 @@ use super::gathering::Gathering;
 use super::queue::ReadyQueue;
 use super::waiter::Waiter;
 use super::width::ReadyStats;
+use super::{HOLD_CHECKS_MAX, HOLD_MAX};
 use crate::ids::{LeaseMark, PartitionId, QueueId};
 
 /// A push can reserve a waiting pop, in order to lease the pushed messages directly to it. After this time the
@@ -113,6 +114,8 @@ pub struct GroupState {
     closed: bool,
     /// Whether all partitions are held back, because the group is paused or at a limit.
     is_gated: bool,
+    /// Whether the queue had limits per partition at the last claim.
+    pub(super) has_partition_limits: bool,
     /// The claims since the last call of [`Self::take_claim_count`].
     claims: u64,
 }
@@ -241,12 +244,29 @@ impl GroupState {
     }
 
     /// Offers all leased and delayed partitions to pops again, for example after the queue's options have changed.
-    /// Returns each one with its former deadline, so that the caller can remove the timer for it.
-    pub fn reconsider(&mut self) -> Vec<(PartitionId, Instant)> {
+    /// Returns the timer changes that the caller must apply.
+    ///
+    /// Beyond `HOLD_CHECKS_MAX` partitions, those at a limit follow at the rate of the routine rechecks. Otherwise a
+    /// partition with new messages would wait behind all of them whenever a worker declares the queue.
+    pub fn reconsider(&mut self, now: Instant) -> Vec<(PartitionId, Deadline)> {
         self.open_gate();
         let held: Vec<(PartitionId, Instant)> = self.deadlines().collect();
-        held.iter().for_each(|(partition, _)| self.enqueue(*partition));
-        held
+        let (mut changes, mut limited) = (Vec::with_capacity(held.len()), 0);
+        for (partition, former) in held {
+            changes.push((partition, Deadline::Clear(former)));
+            if let Some(Entry::Waiting { until, eager: false, .. }) = self.entries.get_mut(&partition)
+                && self.has_partition_limits
+            {
+                limited += 1;
+                if limited > HOLD_CHECKS_MAX {
+                    *until = former.min(now + HOLD_MAX * limited / HOLD_CHECKS_MAX);
+                    changes.push((partition, Deadline::Set(*until)));
+                    continue;
+                }
+            }
+            self.enqueue(partition);
+        }
+        changes
     }
 
     /// Returns each leased or delayed partition, with the time at which pops should try it again.

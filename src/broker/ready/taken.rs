@@ -64,6 +64,7 @@ impl Taken<'_> {
             },
             verdict => verdict,
         };
+        state.has_partition_limits = self.queue.options.limits_partitions();
         state.settle(partition, verdict)
     }
 

@@ -96,6 +96,28 @@ async fn a_hold_based_on_outdated_options_is_ignored() {
 }
 
 #[tokio::test]
+async fn a_configure_does_not_put_all_full_partitions_ahead_of_new_messages() {
+    for (has_partition_limits, listed) in [(false, 3000), (true, HOLD_CHECKS_MAX as usize)] {
+        let index = index();
+        let group = index.entry(QUEUE, GROUP);
+        let hold = Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None };
+        for partition in (0..3000).map(PartitionId) {
+            assert!(group.state().take_unlisted(partition));
+            let change = group.state().settle(partition, hold);
+            index.apply(&group, partition, change);
+        }
+        group.state().has_partition_limits = has_partition_limits;
+        index.reconsider(QUEUE);
+        assert_eq!(group.supply_and_demand().0, listed);
+        let deadlines = index.inner.deadlines.lock().clone();
+        assert_eq!(deadlines.len(), 3000 - listed);
+        let soon = Instant::now() + 3 * HOLD_MAX;
+        deadlines.iter().for_each(|(_, _, partition)| group.state().due(*partition, soon));
+        assert_eq!(group.supply_and_demand().0, 3000, "the others follow soon");
+    }
+}
+
+#[tokio::test]
 async fn a_hold_is_short_if_another_broker_came_meanwhile_and_no_probe_watches_it() {
     for (watched, is_short) in [(0, false), (10_000, true)] {
         let (index, group) = hold_during(|index| {
