@@ -52,7 +52,7 @@ impl WarmSessions {
 impl Kept {
     async fn flush_statistics(&self) -> Vec<i32> {
         let sessions = std::mem::take(&mut *self.0.lock().unwrap());
-        let flushes = sessions.into_iter().map(async |mut session| {
+        let flushes = sessions.into_iter().map(|mut session| async move {
             let flush = sqlx::query_scalar::<_, i32>("SELECT pg_backend_pid() FROM pg_stat_force_next_flush()");
             // The test may have ended this session.
             Some((flush.fetch_one(&mut session).await.ok()?, session))
