@@ -87,7 +87,9 @@ pub async fn execute(common: &Common, args: &FloodArgs) -> Result<bool> {
     site.create_customers().await?;
     sweep(&site, timeout).await?;
     eprintln!("created {} customers in {:.0?}", site.run.traffic.lanes, began.elapsed());
-    let summary = measure(&bench, &site, args, rate).await?;
+    // The broker checks each partition once more after its ack. Jobs that wait behind those checks would spoil the first period.
+    let warmup = Duration::from_secs_f64(common.warmup).max(began.elapsed());
+    let summary = measure(&bench, &site, args, rate, warmup).await?;
 
     // Under its limit, the flooder's backlog would take many times as long as the flood.
     site.books().limit = 0;
@@ -119,9 +121,9 @@ async fn sweep(site: &Arc<Site>, timeout: Duration) -> Result<()> {
 }
 
 /// Runs the warm-up and both periods, and waits for the other customers' last jobs.
-async fn measure(bench: &Bench, site: &Arc<Site>, args: &FloodArgs, rate: f64) -> Result<Summary> {
+async fn measure(bench: &Bench, site: &Arc<Site>, args: &FloodArgs, rate: f64, warmup: Duration) -> Result<Summary> {
     let began = Instant::now();
-    let quiet_from = began + Duration::from_secs_f64(bench.common.warmup);
+    let quiet_from = began + warmup;
     let (flood_from, end) = (quiet_from + bench.duration, quiet_from + 2 * bench.duration);
     let periods = [quiet_from..flood_from, flood_from..end];
     let periods = Arc::new(periods.map(|time| Period { time, latency: Latency::default() }));
