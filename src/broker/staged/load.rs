@@ -8,7 +8,7 @@ const CREDIT_PER_FIND: Duration = Duration::from_millis(15);
 const CREDIT_HIGH: Duration = Duration::from_millis(60);
 /// The longest pause of the applications that polling outlasts.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
-/// How long polling lasts once commits queue for `NOTIFY`, and how long the answer holds if they do not.
+/// How long polling lasts once commits queue for `NOTIFY`, and the interval between checks if they do not.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A leaky bucket of polling time. It does not leak while the broker stores rows. Otherwise a database with slow commits,

@@ -192,7 +192,7 @@ macro_rules! cursor_columns {
 
 /// SQL joins for what the position `c` waits for by design.
 ///
-/// A partition that works at its limit has room for a moment after each ack or new token, which must not make its old
+/// A partition at its limit can deliver again briefly after each ack or new token, which must not make its old
 /// backlog overdue. `r.is_paced` therefore includes a partition that has recently run out of tokens. `r.free_slots` is set
 /// for one that has recently delivered, and the totals excuse those partitions while the group uses about half of its slots.
 ///
