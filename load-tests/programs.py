@@ -112,12 +112,13 @@ def is_healthy(url: str) -> bool:
 
 
 def start_broker(
-    binary: str | Path, data: Path, *flags: str | Path, port: int = 0, environment: Environment | None = None, wrapper: Sequence[str] = ()
+    binary: str | Path, data: Path, *flags: str | Path, port: int = 0, environment: Environment | None = None, wrapper: Sequence[str] = (),
+    seconds: float = START_SECONDS,
 ) -> Broker:
     """Starts a broker, by default on a free port and with an embedded database, and waits until it is healthy. Its log is `data`.log."""
     command = [*wrapper, binary, "--host", "127.0.0.1", "--port", str(port), "--data-dir", data, *flags]
     variables = inherited_environment() if environment is None else environment
-    process, url = start(command, data.with_suffix(".log"), r"(?<=regent serves on )\S+(?=\n)", START_SECONDS, variables, is_healthy)
+    process, url = start(command, data.with_suffix(".log"), r"(?<=regent serves on )\S+(?=\n)", seconds, variables, is_healthy)
     return Broker(process, url, data)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from string import Template
 from typing import Any
 
-from programs import KILL_SECONDS, running_broker
+from programs import KILL_SECONDS, broker_template, running_broker
 
 from .results import STANDALONE, BenchError, Results, Row, save, setup_of
 
@@ -31,7 +31,7 @@ class Runner:
         self.versions: dict[str, str] = {}
         self.variables = {
             "BINARY": f"{target}/release/regent",
-            "CMD": f"{target}/release/regent --port {{port}} --data-dir {{dir}} --log-level warn",
+            "CMD": broker_template(target / "release/regent"),
             "NATS_SERVER": f"{target}/nats/bin/nats-server",
             "RABBITMQ_SERVER": os.environ.get("RABBITMQ_SERVER") or f"{target}/rabbitmq/bin/rabbitmq-server",
         }

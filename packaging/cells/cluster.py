@@ -122,11 +122,9 @@ class Cell:
                              {"HOME": home} | {f"PATRONI_{name}": value for name, value in variables.items()}, as_postgres=True)
 
     def start_broker(self, number: int) -> None:
-        name = f"{self.name}-broker-{number}"
         # HAProxy needs up to 1.5 seconds to notice that a broker is stopping.
-        command = [self.cluster.binary, "serve", "--host", "127.0.0.1", "--port", self.broker_port(number),
-                   "--data-dir", self.processes.directory / name, "--stop-delay-ms", 2000]
-        self.processes.start(name, command, {
+        flags = ["--stop-delay-ms", "2000"]
+        self.processes.start_broker(f"{self.name}-broker-{number}", self.cluster.binary, self.broker_port(number), flags, {
             "REGENT_DATABASE_URL": self.database_url(), "PGPASSWORD": self.cluster.password,
             "REGENT_ENCRYPTION_KEY": self.cluster.encryption_key,
             "REGENT_TENANCY_HEADER": "true", "REGENT_TRUSTED_PROXY": "true", "REGENT_KV_REQUIRE_GRANT": "false",
@@ -177,8 +175,6 @@ class Cluster:
             cell.create_database()
             for number in MEMBERS:
                 cell.start_broker(number)
-        for cell in self.cells:
-            self.processes.wait_for(f"the brokers of {cell.name}", cell.is_healthy)
         self.proxy.start({})
         self.wait_for_brokers()
 

@@ -15,9 +15,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "load-tests"))
+
+from programs import StartError, start_broker  # type: ignore[import-not-found]  # noqa: E402
+
 Process = subprocess.Popen[bytes]
 # The caller's own settings for these programs must not redirect the children to another database or broker.
 FOREIGN_SETTINGS = ("PG", "DATABASE_URL", "PATRONI_", "ETCD_", "REGENT_", "QUEEN_", "JWT_", "FILE_BUFFER_", "CELL")
+# In a session of its own, a child does not receive Ctrl-C, so the children can be stopped in order.
+# It receives SIGTERM when the thread that started it ends, even by SIGKILL.
+CHILD_WRAPPER = ("setsid", "setpriv", "--pdeathsig", "TERM")
+WAIT_SECONDS = 180
 
 
 class Failure(Exception):
@@ -82,21 +90,26 @@ def stop(processes: Sequence[Process]) -> None:
 
 
 class Processes:
-    """The running children, by name. Each writes to NAME.log in the directory."""
+    """The running children, by name. Each writes to NAME.log in the directory. Only the main thread may start them."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.running: dict[str, Process] = {}
 
     def start(self, name: str, command: Sequence[object], variables: Mapping[str, object], as_postgres: bool = False) -> None:
-        """Call this from the main thread: a child receives SIGTERM when the thread that started it ends, even by SIGKILL."""
-        prefix = ["setpriv", "--pdeathsig", "TERM"]
-        if as_postgres and os.geteuid() == 0:
-            prefix += ["--reuid=postgres", "--regid=postgres", "--init-groups"]
+        account = ["--reuid=postgres", "--regid=postgres", "--init-groups"] if as_postgres and os.geteuid() == 0 else []
         with (self.directory / f"{name}.log").open("ab") as log:
-            # In a session of its own, the child does not receive Ctrl-C, so the children can be stopped in order.
-            self.running[name] = subprocess.Popen([*prefix, *map(str, command)], env=environment(variables), cwd=self.directory,
-                                                  stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+            self.running[name] = subprocess.Popen([*CHILD_WRAPPER, *account, *map(str, command)], env=environment(variables),
+                                                  cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def start_broker(self, name: str, binary: Path, port: int, flags: Sequence[str], variables: Mapping[str, object]) -> None:
+        """Returns once the broker is healthy."""
+        try:
+            broker = start_broker(binary, self.directory / name, *flags, port=port, environment=environment(variables),
+                                  wrapper=CHILD_WRAPPER, seconds=WAIT_SECONDS)
+        except StartError as error:
+            raise Failure(f"{name} did not start: {error}") from None
+        self.running[name] = broker.process
 
     def kill(self, name: str) -> None:
         process = self.running.pop(name)
@@ -108,7 +121,7 @@ class Processes:
         names = [name for name in self.running if any(word in name for word in words)]
         stop([self.running.pop(name) for name in names])
 
-    def wait_for(self, what: str, condition: Callable[[], object], seconds: float = 180) -> None:
+    def wait_for(self, what: str, condition: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
         """Polls the condition. Fails early if a child has exited."""
         deadline = time.monotonic() + seconds
         while not condition():
