@@ -43,7 +43,8 @@ async fn erase_beside_pushes(enlarge: &'static str, path: &str) {
         (count, slowest)
     };
     let ((), (count, slowest)) = tokio::join!(erasure, pushes);
-    let growth = process.memory_peak() - memory;
+    // Linux records the peak lazily, so the reported value can fall when pages are reclaimed.
+    let growth = process.memory_peak().saturating_sub(memory);
     println!(
         "{path}: {:?}, {} MiB more memory, {count} pushes, the slowest in {slowest:?}",
         started.elapsed(),
