@@ -107,17 +107,21 @@ pub struct Client {
     pub address: SocketAddr,
 }
 
+pub fn http_builder() -> reqwest::ClientBuilder {
+    // The pool can open a spare connection, which the broker closes if it carries no request for 20 seconds. A long
+    // poll of that length would end just in time to send the next request into the closing connection.
+    reqwest::Client::builder().timeout(Duration::from_secs(60)).pool_idle_timeout(Duration::from_secs(10)).no_proxy()
+}
+
 impl Client {
     pub fn new(address: SocketAddr) -> Client {
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().unwrap();
-        Client { http, checker: Arc::default(), address }
+        Client { http: http_builder().build().unwrap(), checker: Arc::default(), address }
     }
 
     /// Returns a copy of this client that sends these headers with every request.
     pub fn with(&self, headers: &[(&'static str, &str)]) -> Client {
         let headers = headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy();
-        Client { http: http.default_headers(headers.collect()).build().unwrap(), ..self.clone() }
+        Client { http: http_builder().default_headers(headers.collect()).build().unwrap(), ..self.clone() }
     }
 
     /// Returns a copy of this client that talks to another broker.

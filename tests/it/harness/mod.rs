@@ -29,7 +29,7 @@ pub mod unusual;
 mod warm_sessions;
 
 pub use brokers::{Broker, Road, TestBroker, migrate, without_statistics};
-pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};
+pub use client::{AckResult, Client, PushResult, Reply, encode, http_builder, numbered};
 pub use clock::Clock;
 pub use document::{Checker, DOCUMENT, resolved};
 pub use eventually::{

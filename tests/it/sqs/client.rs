@@ -1,7 +1,6 @@
 //! An SQS client. Parameters and results have their JSON form in both protocols. It checks the envelope of every response.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use reqwest::{Method, Request, RequestBuilder};
 use serde_json::{Value, json};
@@ -9,6 +8,7 @@ use uuid::Uuid;
 
 use super::query;
 use super::signature::Key;
+use crate::harness::http_builder;
 
 pub const ARN: &str = "arn:aws:sqs:us-east-1:123456789012";
 /// The error code of a request whose connection failed.
@@ -76,8 +76,7 @@ pub struct Sqs {
 
 impl Sqs {
     pub fn new(address: SocketAddr, protocol: Protocol) -> Sqs {
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().unwrap();
-        Sqs { http, address, protocol, key: None }
+        Sqs { http: http_builder().build().unwrap(), address, protocol, key: None }
     }
 
     pub fn raw(&self, method: Method, target: &str) -> RequestBuilder {
