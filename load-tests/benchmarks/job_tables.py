@@ -49,7 +49,7 @@ def transaction_tables(rows: list[Row]) -> str:
     return "\n\n".join([
         table([f"At {light[0]['paced_at']} jobs per second", *light_head], light_cells),
         table(["At full load", "Jobs per second", "CPU ms per job", "Median delay, ms"], full_cells),
-        LEGEND,
+        f"{LEGEND}\nFor CPU time and delay, a ratio above 1 means that Regent is worse.",
     ])
 
 

@@ -17,7 +17,7 @@ def figure(results: Results, row: Row, key: str) -> str:
 
 def comparison(head: list[str], rows: list[list[str]]) -> str:
     text = table(head, rows)
-    return f"{text}\n\n{TIE} A tie with Regent." if TIE in text else text
+    return f"{text}\n\n{TIE} A tie with Regent: the rounds overlap, or the medians are close." if TIE in text else text
 
 
 def headline(results: Results) -> str:
@@ -25,7 +25,7 @@ def headline(results: Results) -> str:
     dense, ordinary, single = (number(best(results, "regent", traffic)["rate"]) for traffic in TRAFFIC)
     rows = [[name, *(figure(results, best(results, peer, traffic), "cpu_us") for traffic in TRAFFIC)] for peer, name in DURABLE.items()]
     text = (
-        f"In short runs on {machine['cores']} cores ({machine['cpu']}) shared with PostgreSQL and the load generator, Regent peaks at\n"
+        f"In short runs on {machine['cores']} cores ({machine['cpu']}) shared with PostgreSQL and the load generator, Regent reaches\n"
         f"{dense} messages per second with pushes of 100 and pops of 1,000, {ordinary} with pushes of 10 and pops of 100, "
         f"and {single} without batching.\n"
         "Each figure of another broker comes from [its best setup](docs/reference/benchmarks.md#setups) for that column."
@@ -44,9 +44,9 @@ def setup(results: Results) -> str:
 
 def noise(results: Results) -> str:
     rounds = [row["cpu_us_by_round"] for row in select(results, offered=None)]
-    spread = max(max(costs) / min(costs) - 1 for costs in rounds)
+    spread = max(max(costs) / min(costs) for costs in rounds)
     return (
-        f"CPU time differed by up to {spread:.0%} between identical rounds, and latency can vary more.\n"
+        f"CPU time differed by up to a factor of {spread:.1f} between identical rounds, and latency can vary more.\n"
         f"Two results are a tie if the ranges of their rounds overlap, or their medians differ by less than {RATIO_MIN - 1:.0%}."
     )
 
