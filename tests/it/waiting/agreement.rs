@@ -2,6 +2,7 @@
 //! would bring polling back.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -17,6 +18,7 @@ use crate::harness::{Message, Pop, TestBroker, seeds};
 use crate::unordered::{follow_up, job};
 
 const STEPS: usize = 40;
+const NEARLY_OVER: Duration = Duration::from_secs(5);
 /// Makes `$2` seconds pass for one queue, by moving its stored times back.
 const PASS_TIME: &str = "
     WITH p AS (SELECT p.id, make_interval(secs => $2) AS by FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id WHERE q.name = $1),
@@ -112,7 +114,12 @@ impl History<'_> {
 
     /// Compares the check with a claim, and returns the name of the check's result.
     async fn compare(&mut self) -> &'static str {
-        let checked = self.check().await;
+        let mut checked = self.check().await;
+        // A wait that is nearly over could end between the check and the claim, so let it end before both.
+        if matches!(checked, Checked::Waits(wait) if wait.ends_with_message && wait.duration < NEARLY_OVER) {
+            self.pass(NEARLY_OVER.as_secs_f64()).await;
+            checked = self.check().await;
+        }
         let batch = *[1, 2, 200].choose(&mut self.rng).unwrap();
         let count = self.claim(batch).await;
         self.log.push(format!("{checked:?}, claimed {count} of {batch}"));
