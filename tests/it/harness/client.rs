@@ -124,6 +124,11 @@ impl Client {
         Client { http: http_builder().default_headers(headers.collect()).build().unwrap(), ..self.clone() }
     }
 
+    /// Returns a copy of this client with another time limit for its requests.
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
+        Client { http: http_builder().timeout(timeout).build().unwrap(), ..self.clone() }
+    }
+
     /// Returns a copy of this client that talks to another broker.
     pub fn at(&self, address: SocketAddr) -> Client {
         Client { address, ..self.clone() }

@@ -89,7 +89,8 @@ async fn waiting_partitions_cost_nothing_and_delay_no_one() {
     }
     assert_prompt(&broker, &db, "the acks").await;
 
-    let poll = async |queue: &str| broker.pop(&pop(queue).wait_ms(idle.as_millis() as i64)).await;
+    let poller = broker.with_timeout(idle + PATIENCE);
+    let poll = async |queue: &str| poller.pop(&pop(queue).wait_ms(idle.as_millis() as i64)).await;
     let measure = async {
         broker.wait_until_settled_with(queues().len()).await;
         take_counts(&db).await;
