@@ -173,6 +173,8 @@ impl Lane<'_> {
                 let query = format!("?deleteMetadata={}", !keep_registration);
                 let target = format!("/api/v1/consumer-groups/{group}/queues/{}{query}", self.queue);
                 let reply = self.broker.try_send(Method::DELETE, &target, None).await.unwrap().expect(200);
+                // The deletion makes retention look for the messages that only this group has kept.
+                self.swept().await;
                 reply.json()["deletedPartitions"].clone()
             }
             Step::Retain { seconds } => self.retain(*seconds).await,

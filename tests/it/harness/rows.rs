@@ -206,6 +206,21 @@ impl Database {
         tx.commit().await.unwrap();
     }
 
+    /// Makes retention visit every partition of a queue now, including those that it has postponed.
+    pub async fn revisit_queue(&self, queue: &str) {
+        let mut tx = self.pool.begin().await.unwrap();
+        sqlx::query(STILL).execute(&mut *tx).await.unwrap();
+        for sql in [
+            "UPDATE queen.log_age_lists l SET oldest_at = l.oldest_at - interval '1 year' FROM queen.queues q
+              WHERE q.name = $1 AND l.queue_id = q.id",
+            "UPDATE queen.retention_queues r SET check_at = clock_timestamp() FROM queen.queues q
+              WHERE q.name = $1 AND r.queue_id = q.id",
+        ] {
+            sqlx::query(sql).bind(queue).execute(&mut *tx).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+    }
+
     /// Makes a partition's segments or hashes that start before the offset `below` `seconds` older. Later rows are
     /// unchanged, so commit times stay in offset order.
     pub async fn age_front(&self, queue: &str, partition: &str, what: Aged, below: i64, seconds: i32) {
@@ -276,10 +291,12 @@ impl Database {
         self.add_age_lists(&format!("SELECT 0, l.* FROM ({query}) l")).await;
     }
 
-    /// Whether retention has checked a queue since the last change of its options or of the age of its rows.
+    /// Whether retention has checked a queue since the last change of its options or of the age of its rows, and since
+    /// the last deletion of a group.
     pub async fn is_queue_swept(&self, queue: &str) -> bool {
-        let sql = "SELECT count(*) FROM queen.retention_queues r JOIN queen.queues q ON q.id = r.queue_id
-                    WHERE q.name = $1 AND r.check_at <= clock_timestamp()";
+        let sql = "SELECT count(*) FROM queen.queues WHERE name = $1 AND id IN (
+                     SELECT queue_id FROM queen.retention_queues WHERE check_at <= clock_timestamp()
+                     UNION ALL SELECT queue_id FROM queen.retention_rechecks)";
         sqlx::query_scalar::<_, i64>(sql).bind(queue).fetch_one(&self.pool).await.unwrap() == 0
     }
 

@@ -26,6 +26,12 @@ impl<'a> Lockstep<'a> {
             self.is_calm = false;
             self.lanes.iter_mut().for_each(|lane| lane.batches.clear());
             (self.lanes[1].broker, self.lanes[1].db) = (&deployment.clients()[0], deployment.db());
+            // Retention postpones the partitions whose old rows are still needed. A copy does not inherit that schedule,
+            // so it would delete rows that have since been released earlier than the original.
+            for lane in &self.lanes {
+                lane.db.revisit_queue(&lane.queue).await;
+                lane.swept().await;
+            }
         }
     }
 
