@@ -119,6 +119,7 @@ impl Peers {
     }
 
     /// Waits for the `NOTIFY` that `queen.push` and `queen.ack` send while no broker polls. It wakes only the first broker.
+    /// Every broker also wakes when it begins to listen.
     pub async fn staged(&self) {
         self.inner.staged.notified().await;
     }
@@ -261,6 +262,8 @@ impl Peers {
                         self.inner.presence.lock().on_connected();
                         self.enqueue(Notification::Hello);
                         self.catch_up();
+                        // A `queen.push` or `queen.ack` may have sent its `NOTIFY` before this `LISTEN`.
+                        self.inner.staged.notify_one();
                         let end = self.listen(&mut notifications).await;
                         backoff = if self.inner.presence.lock().is_listener_down() {
                             (backoff * 2).min(LISTEN_RETRY_MAX)

@@ -380,3 +380,20 @@ async fn three_brokers_on_lossy_wires_deliver_everything_in_time() {
     assert!(slowest < BOUND, "{slowest:?}");
     assert!(wires.iter().any(|wire| wire.swallowed() > 0));
 }
+
+/// A `queen.push` that commits while the broker does not listen wakes nobody. The broker must therefore read the staging
+/// table when it begins to listen. The table stays empty here, because the check of every second would find a row too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_that_begins_to_listen_looks_for_pushes_from_sql() {
+    const SESSIONS: &str = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    let broker = TestBroker::start().await;
+    let ask =
+        async |sql: String| sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(&broker.db.pool).await.unwrap();
+    let reads = format!("{SESSIONS} AND state = 'idle' AND query LIKE 'WITH found %queen.staged_messages%'");
+    let listens = format!("{SESSIONS} AND query LIKE 'LISTEN%'");
+    eventually(PATIENCE, || ask(format!("SELECT EXISTS (SELECT {reads})"))).await;
+
+    assert!(ask(format!("SELECT pg_terminate_backend(pid, 5000) {listens}")).await);
+    let has_read = format!("SELECT EXISTS (SELECT {reads} AND query_start > (SELECT max(query_start) {listens}))");
+    eventually(PATIENCE, || ask(has_read.clone())).await;
+}
