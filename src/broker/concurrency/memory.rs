@@ -334,7 +334,7 @@ impl Shares {
     /// waits for the last one. `bytes` is the request's total size, and `units` is the number of KiB to reserve now.
     fn open_to(&self, purpose: Purpose, bytes: usize, units: usize) -> [Option<&Share>; 3] {
         let is_large_enough = |share: &&Share| units <= share.units;
-        let small = Some(&self.small).filter(|_| bytes <= SMALL_BYTES_MAX).filter(is_large_enough);
+        let small = (bytes <= SMALL_BYTES_MAX).then_some(&self.small).filter(is_large_enough);
         match purpose {
             // A request waits for the last entry, so `ack_bodies` is repeated there. An oversized body still fits,
             // because `Share::permits` caps the size of a reservation.

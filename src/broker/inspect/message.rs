@@ -136,7 +136,7 @@ impl Inspection {
         loop {
             let (hits, end) = self.store.find_hash(partition, hash, below, SEARCH_ROWS).await?;
             for (base, packed) in hits {
-                let same = (base.0..until).zip(packed.chunks_exact(16)).filter(|(_, chunk)| *chunk == hash.to_bytes());
+                let same = (base.0..until).zip(packed.as_chunks().0).filter(|(_, chunk)| **chunk == hash.to_bytes());
                 let Some(offset) = same.last().map(|(offset, _)| Offset(offset)) else { continue };
                 let wanted = SegmentRequest { spans: &[Span { partition, first: offset, last: offset }], bytes_max: 0 };
                 let Some(segment) = self.store.read_segments(&[wanted]).await?.into_iter().flatten().next() else {

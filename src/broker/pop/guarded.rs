@@ -42,7 +42,7 @@ impl GuardedClaims {
         let skip = |skips: u32| skips.checked_sub(1);
         if !self.is_on
             || !requests.iter().all(|request| request.is_plain())
-            || self.skips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok()
+            || self.skips.try_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok()
         {
             return Ok(None);
         }

@@ -156,7 +156,7 @@ impl Session<'_> {
         let Subscription { queue, group, .. } = &self.options.subscription;
         let name = group.as_deref().unwrap_or(QUEUE_MODE_GROUP);
         let Some(queue) = queue.as_ref().filter(|_| self.options.concurrency > 1) else {
-            return std::future::pending().await;
+            match std::future::pending::<Infallible>().await {}
         };
         let mut interval = POLL;
         loop {

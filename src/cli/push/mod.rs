@@ -157,7 +157,7 @@ impl Push {
     async fn push_input(&self, mut input: File, broker: &Broker, out: &Out, totals: &mut Totals) -> CliResult {
         if !input.metadata()?.is_file() {
             let is_typed = input.is_terminal();
-            return self.send(Box::new(input), None, broker, Some(out).filter(|_| !is_typed), totals).await;
+            return self.send(Box::new(input), None, broker, (!is_typed).then_some(out), totals).await;
         }
         let start = input.stream_position()?;
         let messages = self.check(Box::new(input.try_clone()?), out)?;

@@ -207,7 +207,7 @@ async fn run(call: Call) -> SqsResult<Response> {
     let counted = call.state.broker()?.limits().of(tenant).map_or(Ok(()), |limited| limited.request(action.charge()));
     if let Err(error) = counted {
         // A refused delete would only cause a redelivery, so it is delayed instead. Others free their memory first.
-        let delayed = Some(call).filter(|_| action.charge() == Charge::Finishing);
+        let delayed = (action.charge() == Charge::Finishing).then_some(call);
         tokio::time::sleep(rand::random_range(LIMITED_WAITS)).await;
         return perform(delayed.ok_or(error)?).await;
     }

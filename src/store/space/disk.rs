@@ -52,7 +52,7 @@ impl Store {
         // The table and the WAL each need the space. It counts twice, because the next sample may still miss the write.
         let needed = 2 * (bytes as i64 + ROW_BYTES);
         let take = |left: i64| (left >= needed).then(|| left - 2 * needed);
-        self.copy_budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map(drop).map_err(|_| {
+        self.copy_budget.try_update(Ordering::Relaxed, Ordering::Relaxed, take).map(drop).map_err(|_| {
             let why =
                 "the database's disk is too full for dead letters and history; delete messages or free disk space";
             StoreError::Refused { sqlstate: "53100".to_owned(), source: sqlx::Error::InvalidArgument(why.to_owned()) }

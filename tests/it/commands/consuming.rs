@@ -153,7 +153,7 @@ async fn throttled_requests_are_repeated_and_a_lost_lease_terminates_the_program
         let is_valid = !uri.path().starts_with("/api/v1/pop/") || uri.to_string().contains("&details=true");
         let advance =
             |at: usize| steps.get(at).filter(|(path, _)| is_valid && uri.path().starts_with(path)).map(|_| at + 1);
-        let step = next.fetch_update(Ordering::SeqCst, Ordering::SeqCst, advance).ok();
+        let step = next.try_update(Ordering::SeqCst, Ordering::SeqCst, advance).ok();
         // An extension whose response came too late is repeated, and must find the lease ended again.
         let other =
             if uri.path().ends_with("extend") { ok(r#"{"success": false}"#) } else { (StatusCode::FORBIDDEN, "") };

@@ -57,7 +57,7 @@ async fn no_page_and_no_reading_command_counts_an_error() {
         client.get("/api/v1/system/doctor").await.expect(200);
     };
     let traffic = async {
-        for id in 0_u64.. {
+        for id in 0..u64::MAX {
             client.push_ids("busy", "p", [id.to_string()]).await;
             let popped = client.pop(&Pop::queue("busy").group("g").all().wait_ms(20_000)).await;
             client.ack("g", popped.items("completed")).await;

@@ -145,7 +145,7 @@ impl Story {
     pub fn now(&self) -> Moment {
         let now = self.began_at + self.began.elapsed().as_micros() as Moment;
         let later = |last: Moment| Some(now.max(last + 1));
-        let last = self.last.fetch_update(Ordering::SeqCst, Ordering::SeqCst, later).unwrap();
+        let last = self.last.try_update(Ordering::SeqCst, Ordering::SeqCst, later).unwrap();
         now.max(last + 1)
     }
 

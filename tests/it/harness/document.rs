@@ -78,7 +78,7 @@ impl Checker {
         let spend = |left: usize| left.checked_sub(reply.text.len());
         match content_type {
             _ if schema.is_null() => Err(format!("the content type {content_type:?} is not documented")),
-            _ if self.bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_err() => Ok(()),
+            _ if self.bytes_left.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_err() => Ok(()),
             "application/json" => text(schema, &reply.text),
             "application/x-ndjson" => {
                 reply.text.lines().filter(|line| !line.is_empty()).try_for_each(|line| text(schema, line))

@@ -268,7 +268,7 @@ impl LeaseRegistry {
 
     fn reserve(self: &Arc<LeaseRegistry>, bytes: usize) -> Option<Reserved> {
         let fits = |used: usize| used.checked_add(bytes).filter(|used| *used <= self.bytes_max);
-        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
         self.meter.registry_bytes.increment(bytes as f64);
         Some(Reserved { registry: self.clone(), bytes, ticket: None })
     }

@@ -44,7 +44,7 @@ impl DedupBudget {
     /// Takes `bytes` away from the caches of keys. Returns false if that would leave them less than three quarters.
     pub fn reserve(&self, bytes: usize) -> bool {
         let grow = |reserved: usize| Some(reserved + bytes).filter(|total| *total <= self.bytes_max / 4);
-        let is_granted = self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok();
+        let is_granted = self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok();
         if is_granted {
             self.used.fetch_add(bytes, Ordering::Relaxed);
         }
