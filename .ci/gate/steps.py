@@ -28,7 +28,12 @@ def suite(name: str, summary: str, script: str, *packages: str, load: int) -> St
     return Step(name, summary, script, needs=("packages", "build"), after=after, packages=packages, load=load)
 
 
+def with_node(step: Step) -> Step:
+    return replace(step, needs=(*step.needs, "node"))
+
+
 STEPS = [
+    Step("node", "Check the version of Node.js", ".ci/check-node"),
     Step("compiler", "Install a C compiler and the OpenSSL headers", ".ci/setup --build-only", niceness=None),
     Step("build", "Build the broker, the load generator and the tests", "cargo test --locked --workspace --no-run", needs=("compiler",)),
     Step("packages", "Install PostgreSQL and the system packages of the selected steps", INSTALL, needs=("compiler",), niceness=None),
@@ -37,10 +42,10 @@ STEPS = [
         tests/conformance/client-suite --build core semantics admin coverage
         tests/first-run/prebuild
         tests/workers/run --install""", niceness=0),
-    check("other-clients", "Install the other clients", """
+    with_node(check("other-clients", "Install the other clients", """
         tests/clients/run --install
-        tests/sqs/run --install""", "git", "curl", "npm", PSQL, AWS, niceness=0),
-    check("lint", "rustfmt, ruff, mypy, tsc and ESLint", ".ci/lint --without-clippy", "git", "npm"),
+        tests/sqs/run --install""", "git", "curl", PSQL, AWS, niceness=0)),
+    with_node(check("lint", "rustfmt, ruff, mypy, tsc and ESLint", ".ci/lint --without-clippy", "git")),
     check("scripts", "The unit tests of the gate and of the benchmark scripts, and the generated benchmark pages", """
         python3 -B -m unittest discover -b -s tests/gate
         python3 -B -m unittest discover -b -s load-tests
@@ -53,7 +58,7 @@ STEPS = [
          after=("rust-client", "other-clients", "lint", "scripts", "site", "functions", "scrape-intervals")),
     # Clippy locks the build folder, so it starts after the tests. It uses the CPU time that the suites leave while they wait.
     Step("clippy", "Clippy", ".ci/lint --only-clippy", needs=("compiler",), after=("build", "tests"), niceness=19),
-    suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "npm", "openssl", load=100),
+    with_node(suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "openssl", load=100)),
     suite("django", "The Python client in Django. It needs Python 3.12 or newer, or micromamba", f"tests/django/run --binary {BROKER}",
           "git", PSQL, load=50),
     suite("conformance", "The published Rust client's own suites", "tests/conformance/run", "openssl", load=75),
@@ -61,14 +66,14 @@ STEPS = [
     suite("load", "Short runs of the load scenarios", "tests/load/smoke", load=75),
     suite("problems", "Each kind of problem in every report", f"tests/problems/run --binary {BROKER}", "prometheus", PSQL, load=25),
     suite("console", "The web console in a browser", "tests/console/run guarded", CHROMIUM, load=25),
-    suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", "npm", load=25),
-    suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", "npm", PSQL, AWS, load=25),
+    with_node(suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", load=25)),
+    with_node(suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", PSQL, AWS, load=25)),
     suite("examples", "The Go and Java examples", f"tests/examples/run --binary {BROKER}", "go:golang-go", *JAVA, load=25),
     suite("programs", "The documented programs", f"""
         tests/first-run/examples --binary {BROKER}
         tests/first-run/readme {BROKER}""", "make", "curl", "jq", PSQL, load=25),
-    suite("guides", "The manual's examples", f"tests/guides/run --binary {BROKER}",
-          "make", "curl", "jq", "git", "npm", "openssl", "haproxy", PSQL, AWS, load=25),
+    with_node(suite("guides", "The manual's examples", f"tests/guides/run --binary {BROKER}",
+                    "make", "curl", "jq", "git", "openssl", "haproxy", PSQL, AWS, load=25)),
     suite("observability", "Metrics, dashboards and alerts under Prometheus", "tests/observability", "prometheus", load=25),
     suite("routing", "Routing to cells", f"tests/cells/routing {BROKER}", "haproxy", load=25),
     suite("schema", "docs/reference/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
