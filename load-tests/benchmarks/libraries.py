@@ -27,12 +27,12 @@ class Library(NamedTuple):
         return self.name.format(self.package.replace("==", "@").rpartition("@")[2])
 
 
-PG_BOSS = Library("pg-boss {}", NODE, package="pg-boss@12.40.0")
-BULLMQ = Library("BullMQ {}", NODE, package="bullmq@6.9.0", joins_transactions=False)
+PG_BOSS = Library("pg-boss {}", NODE, package="pg-boss@12.45.0")
+BULLMQ = Library("BullMQ {}", NODE, package="bullmq@6.9.14", joins_transactions=False)
 LIBRARIES = {
     "regent-node": Library("Regent, TypeScript with `fetch`", NODE, REGENT_DURABILITY),
     "regent-node-agent": Library("Regent, TypeScript with an `agent`", NODE, REGENT_DURABILITY),
-    "graphile-worker": Library("Graphile Worker {}", NODE, package="graphile-worker@0.18.0"),
+    "graphile-worker": Library("Graphile Worker {}", NODE, package="graphile-worker@0.18.1"),
     "pg-boss": PG_BOSS,
     "pg-boss-notified": PG_BOSS._replace(name="pg-boss {} with notifications", pushes_batches=False),
     "bullmq-postgres": BULLMQ._replace(name="BullMQ {} on PostgreSQL", jobs_divisor=5),
@@ -42,10 +42,10 @@ LIBRARIES = {
     ),
     "regent-asyncio": Library("Regent, Python with asyncio", PYTHON, REGENT_DURABILITY),
     "regent-blocking": Library("Regent, blocking Python", PYTHON, REGENT_DURABILITY, joins_transactions=False),
-    "pgqueuer": Library("PGQueuer {}", PYTHON, f"{EVERY_CHANGE}, but not its log", "pgqueuer==1.6.0"),
-    "procrastinate": Library("Procrastinate {}", PYTHON, package="procrastinate==3.10.0", jobs_divisor=20),
+    "pgqueuer": Library("PGQueuer {}", PYTHON, f"{EVERY_CHANGE}, but not its log", "pgqueuer==2.5.0"),
+    "procrastinate": Library("Procrastinate {}", PYTHON, package="procrastinate==3.12.0", jobs_divisor=20),
 }
-DRIVERS = {NODE: ["pg@8", "ioredis@5"], PYTHON: ["asyncpg~=0.30", "psycopg[binary]==3.3.9", "uvloop~=0.21"]}
+DRIVERS = {NODE: ["pg@8", "ioredis@6"], PYTHON: ["asyncpg~=0.32", "psycopg[binary]==3.3.11", "uvloop~=0.24"]}
 
 
 def requirements(language: str) -> list[str]:

@@ -7,6 +7,7 @@ import subprocess
 import environment
 
 EXAMPLES = environment.ROOT / "examples"
+# The examples keep to Debian's Go, JDK and Gson, so that their test needs no further registry.
 GSON = os.environ.get("GSON_JAR", "/usr/share/java/gson.jar")
 # These JVM options halve the CPU time of a short run.
 JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]

@@ -15,7 +15,7 @@ CLAIMS = "delay-claims"  # the group whose handler fails: takes records one by o
 GROUPS = (BOARD, CLAIMS)
 
 CLIENT = "queen-mq==1.3.0"
-DATA_PACKAGE = "vega-datasets@3.2.1"
+DATA_PACKAGE = "vega-datasets@3.3.1"
 DATA_FILE = "package/data/flights-20k.json"
 DATA_SHA256 = "52f0ddd892d4569284b845e17323abc9afb7d303ec8f63251634a20327a610bb"
 

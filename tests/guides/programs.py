@@ -59,7 +59,7 @@ def install(chosen: list[str]) -> dict[str, list[Path | str]]:
             (home / f"src/{program.name}.ts").write_text(program.text)
     # A section need not use everything in the setup.
     packages.call("npm", "run", "build", "--", "--noUnusedLocals", "false", cwd=home)
-    return {"ts": ["node", home / "dist"], "python": [packages.python("psycopg[binary]==3.3.9", "pytest==9.2.0")]}
+    return {"ts": ["node", home / "dist"], "python": [packages.python("psycopg[binary]==3.3.11", "pytest==9.2.0")]}
 
 
 def command(program: Program, language: str, installed: list[Path | str], folder: Path) -> list[Path | str]:

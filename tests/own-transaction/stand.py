@@ -12,7 +12,7 @@ import broker as brokers
 import environment
 import pages
 
-PYTHON = environment.python_with("psycopg[binary]==3.3.9", "sqlalchemy==2.1.9")
+PYTHON = environment.python_with("psycopg[binary]==3.3.11", "sqlalchemy==2.1.11")
 if pathlib.Path(sys.prefix).resolve() != PYTHON.parents[1].resolve():
     os.execv(PYTHON, [str(PYTHON), "-B", *sys.argv])
 
