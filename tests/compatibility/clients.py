@@ -49,7 +49,7 @@ def current():
         (home / "node_modules").unlink(missing_ok=True)
         (home / "node_modules").symlink_to(project / "node_modules")
         options = "--strict --skipLibCheck --target es2022 --lib es2022 --module nodenext --rootDir src --outDir dist".split()
-        packages.call("node_modules/.bin/tsc", *options, *home.glob("src/*/*.ts"), cwd=home)
+        packages.call("node_modules/.bin/tsc", *options, *home.glob("src/**/*.ts"), cwd=home)
 
     packages.refresh(home, ["clients/typescript", *relative(PROGRAMS, HERE / "typescript_names.mjs")], compile_programs)
     return Clients("current", python, home)

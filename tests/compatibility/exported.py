@@ -16,8 +16,8 @@ def load(stand, path):
 
 
 def records(text):
-    """The records between the header and the trailer."""
-    return [json.loads(line) for line in text.splitlines()[1:-1]]
+    """The records between the header and the trailer, without the lines that only make older releases refuse the file."""
+    return [record for record in map(json.loads, text.splitlines()[1:-1]) if not record["type"].startswith("requiresRegent")]
 
 
 def is_kept(record, later):

@@ -10,14 +10,16 @@ import urllib.request
 
 import sqs
 
+# The functions and procedures that the manual shows or the clients call. All others are internal.
+PUBLIC_FUNCTIONS = "ack ack_offset caller_tenant cancel_timer delete_traces grant_ack grant_push interface_version push push_many".split()
 # One line for each number of arguments that a function can be called with, so that adding an optional argument is no break.
-FUNCTIONS = """
+FUNCTIONS = f"""
 SELECT format('function %s(%s) returns %s', proname,
               (SELECT string_agg(concat_ws(' ', proargnames[n], format_type(proargtypes[n - 1], NULL)), ', ' ORDER BY n)
                  FROM generate_series(1, given) AS n),
               coalesce(pg_get_function_result(oid), 'nothing'))
   FROM pg_proc, generate_series(pronargs - pronargdefaults, pronargs::int) AS given
- WHERE pronamespace = 'queen'::regnamespace AND prorettype <> 'trigger'::regtype"""
+ WHERE pronamespace = 'queen'::regnamespace AND proname = ANY (ARRAY{PUBLIC_FUNCTIONS})"""
 
 # The values of these labels depend on the data or on the build, or are the bounds of a histogram.
 OPEN_LABELS = {"queue", "group", "version", "holder", "fix", "le"}
@@ -39,16 +41,14 @@ def read(path):
     return names
 
 
-def of(stand, with_sqs):
+def of(stand):
     # The SQS requests come first, because they add metrics.
-    found = sqs.names(stand) if with_sqs else set()
+    found = sqs.names(stand)
     return found | commands(stand.binary) | routes(stand) | metrics(stand) | set(stand.sql(FUNCTIONS))
 
 
 def help_text(binary, *arguments):
-    """The output of a help option, or nothing if this version does not have the option."""
-    ran = subprocess.run([binary, *arguments], capture_output=True, text=True, env={})
-    return ran.stdout if ran.returncode == 0 else ""
+    return subprocess.run([binary, *arguments], check=True, stdout=subprocess.PIPE, text=True, env={}).stdout
 
 
 def options(text, command):
@@ -74,7 +74,7 @@ def subcommands(binary, command):
 
 @functools.cache
 def commands(binary):
-    return options(help_text(binary, "--help-all") or help_text(binary, "--help"), []) | subcommands(binary, [])
+    return options(help_text(binary, "--help-all"), []) | subcommands(binary, [])
 
 
 def json_fields(document, node, prefix="", references=()):

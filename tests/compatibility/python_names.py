@@ -4,12 +4,16 @@ The names say how a program can call the client, so `**options` with a TypedDict
 """
 
 import ast
+import importlib
 import inspect
 import textwrap
 import typing
+from collections.abc import Iterator
 
 import regent_client
 
+# `django.backend` is missing, because only Django 6 can import it.
+MODULES = ("testing", "django", "django.testing")
 PROTOCOLS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__class_getitem__"}
 
 
@@ -69,5 +73,13 @@ def names():
             yield from function(f"{owner}()", item.__init__ if inspect.isfunction(item.__init__) else item.__new__, skipped=1)
 
 
+def names_of_modules() -> Iterator[str]:
+    for name in MODULES:
+        module = importlib.import_module(f"regent_client.{name}")
+        for export in module.__all__:
+            yield f"python {name} exports: {export}"
+            yield from function(f"python {name}.{export}", getattr(module, export))
+
+
 if __name__ == "__main__":
-    print("\n".join(names()))
+    print("\n".join([*names(), *names_of_modules()]))

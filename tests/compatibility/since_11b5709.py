@@ -9,7 +9,6 @@ An export file holds no leases, so the checks expect a leased message to be deli
 import time
 
 import since_11b5709_sqs
-import sqs
 from since_c4abe8e import FOREVER, HEADERS, create, dead_letter, expect_messages, sql_ack
 from stand import fields, request, same, wait_for
 
@@ -27,8 +26,6 @@ EXTEND_LEASES = "; ".join(
     f"UPDATE queen.{table} SET {end} = '2100-01-01Z' WHERE {end} > now() + interval '1 hour'"
     for table, end in (("deliveries", "due_at"), ("log_consumers", "lease_expires_at"))
 )
-
-is_supported = sqs.is_supported
 
 
 def push(stand, queue, partition, name, **item):

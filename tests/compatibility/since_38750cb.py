@@ -20,10 +20,6 @@ PROBLEMS = {("options_removed", "redeclared"), ("expired_unread", "unread")}
 UNFINISHED_REMOVAL = "resources/queues/pushed-again/partitions/a/messages/kept"
 
 
-def is_supported(stand):
-    return any(path.endswith("/jobs/retry") for path in stand.openapi()["paths"])
-
-
 def jobs_path(queue):
     return f"consumer-groups/workers/queues/{queue}/jobs"
 

@@ -24,10 +24,6 @@ POSTPONED = {"postponed": FOREVER, "postponed-jobs": UNORDERED}
 DELIVERIES = 6
 
 
-def is_supported(stand):
-    return "/api/v1/consumer-groups/{group}/jobs" in stand.openapi()["paths"]
-
-
 def expect_rows(stand, table, condition, count):
     """Makes sure that the recording holds a state that the API does not show."""
     same(stand.sql(f"SELECT count(*) FROM queen.{table} WHERE {condition}"), [str(count)], f"the rows of {table} where {condition}")

@@ -17,10 +17,6 @@ QUOTA = {"maxRows": 901, "maxBytes": 10**9, "maxTimers": 903, "maxHorizonSeconds
 STATE = {"10:01": {"acc": 30, "windowEnd": 120_000}, "nul\0key": [2**70, "Müller ✓"]}
 
 
-def is_supported(stand):
-    return "/streams/v1/cycle" in stand.openapi()["paths"]
-
-
 def create(stand, queue, transaction_ids, options=FOREVER):
     stand.api("POST", "configure", {"queue": queue, "options": options})
     items = [{"queue": queue, "partition": "a", "transactionId": name, "payload": name, "headers": HEADERS} for name in transaction_ids]
@@ -115,7 +111,7 @@ def stage_message(stand):
     sql_push(stand, "staged", "staged")
 
 
-def dump_with_staged_rows(stand, dump, statements=()):
+def dump_with_staged_rows(stand, dump, statements):
     """Dumps the database with an ack, a dead letter and a timer from SQL that the broker has not processed yet.
 
     The broker does not see the effects of `statements` before the dump either.

@@ -37,10 +37,6 @@ QUERY_MAPS = {
 }
 
 
-def is_supported(stand):
-    return "/api/v1/sqs/credentials" in stand.openapi()["paths"]
-
-
 def arn(queue):
     return f"arn:aws:sqs:us-east-1:123456789012:{queue}"
 

@@ -8,9 +8,10 @@ import signal
 import exported
 import since_7deb381
 import since_11b5709
+import since_8438b01
 import since_38750cb
 import since_c4abe8e
-from stand import fields, request, same
+from stand import fields, same
 
 QUEUES = {
     "orders": {"dedupWindowSeconds": 2_000_000_000, "leaseTime": 123, "retryLimit": 7},
@@ -56,31 +57,27 @@ def fill_database(stand):
         settle(stand, queue, "completed")
         settle(stand, queue, "dlq")
     contents["deadLetters"] = dead_letters(stand)
-    # The first release has no keys, no timers and no SQL functions.
-    if request(stand.port, "PUT", "/api/v1/kv/billing/rate", {"value": 19, "forever": True})[0] != 404:
-        contents["key"] = fields([stand.api("GET", "kv/billing/rate")], ("value", "version"))
-        timer = {"op": "schedule", "queue": "reports", "timerKey": "yearly", "txn": "yearly", "payload": "MQ=="}
-        stand.api("POST", "timers", {"operations": [{**timer, "repeat": {"cron": "0 0 1 1 *"}}]})
-        stand.sql("CALL queen.grant_push('shop')")
-    if since_11b5709.is_supported(stand):
-        since_11b5709.fill_fired_timer(stand)
-    if since_c4abe8e.is_supported(stand):
-        contents["sinceC4abe8e"] = True
-        since_c4abe8e.fill_database(stand)
-    if since_11b5709.is_supported(stand):
-        contents["since11b5709"] = since_11b5709.fill_database(stand)
-    if since_38750cb.is_supported(stand):
-        contents["since38750cb"] = since_38750cb.fill_database(stand)
-    if since_7deb381.is_supported(stand):
-        contents["since7deb381"] = since_7deb381.fill_database(stand)
+    stand.api("PUT", "kv/billing/rate", {"value": 19, "forever": True})
+    contents["key"] = fields([stand.api("GET", "kv/billing/rate")], ("value", "version"))
+    timer = {"op": "schedule", "queue": "reports", "timerKey": "yearly", "txn": "yearly", "payload": "MQ=="}
+    stand.api("POST", "timers", {"operations": [{**timer, "repeat": {"cron": "0 0 1 1 *"}}]})
+    stand.sql("CALL queen.grant_push('shop')")
+    since_11b5709.fill_fired_timer(stand)
+    since_c4abe8e.fill_database(stand)
+    # These keys tell the checks which kinds of data a recording has.
+    contents["sinceC4abe8e"] = True
+    contents["since11b5709"] = since_11b5709.fill_database(stand)
+    contents["since38750cb"] = since_38750cb.fill_database(stand)
+    contents["since7deb381"] = since_7deb381.fill_database(stand)
+    contents["since8438b01"] = since_8438b01.fill_database(stand)
     return contents
 
 
-def write_export(stand, contents, path):
+def write_export(stand, path):
     stand.api("POST", "system/maintenance", {"enabled": True})
     since_c4abe8e.stage_message(stand)
-    if "since7deb381" in contents:
-        since_7deb381.stage_follow_up(stand)
+    since_7deb381.stage_follow_up(stand)
+    since_8438b01.stage_capitals(stand)
     exported.write(stand, path)
 
 
@@ -88,19 +85,15 @@ def fill_spool(stand, contents, dump):
     """Spools pushes in maintenance mode and during an outage, dumps the database in between, and kills the broker."""
     stand.api("POST", "system/maintenance", {"enabled": True})
     spooled = {queue: push(stand, queue, "a", "maintenance", "buffered") for queue in QUEUES}
-    if "since11b5709" in contents:
-        since_11b5709.fill_spool(stand)
-        statements = since_11b5709.unprocessed_statements(stand)
-        if "since38750cb" in contents:
-            statements += since_38750cb.unprocessed_statements(stand, contents["since38750cb"])
-        if "since7deb381" in contents:
-            since_7deb381.fill_spool(stand)
-            statements += since_7deb381.unprocessed_statements(stand)
-        since_c4abe8e.dump_with_staged_rows(stand, dump, statements)
-    elif "sinceC4abe8e" in contents:
-        since_c4abe8e.dump_with_staged_rows(stand, dump)
-    else:
-        stand.dump(dump)
+    for release in (since_11b5709, since_7deb381, since_8438b01):
+        release.fill_spool(stand)
+    statements = [
+        *since_11b5709.unprocessed_statements(stand),
+        *since_38750cb.unprocessed_statements(stand, contents["since38750cb"]),
+        *since_7deb381.unprocessed_statements(stand),
+        *since_8438b01.unprocessed_statements(),
+    ]
+    since_c4abe8e.dump_with_staged_rows(stand, dump, statements)
     stand.postgres.send_signal(signal.SIGINT)
     stand.postgres.wait()
     for queue in (*QUEUES, "created-by-the-spool"):
@@ -118,6 +111,8 @@ def restore(stand, contents, dump):
         since_38750cb.renew(stand)
     if "since7deb381" in contents:
         since_7deb381.renew(stand)
+    if "since8438b01" in contents:
+        since_8438b01.renew(stand)
 
 
 def check_messages(stand, contents, names):
@@ -162,6 +157,8 @@ def check(stand, contents):
         since_38750cb.check_database(stand, contents["since38750cb"])
     if "since7deb381" in contents:
         since_7deb381.check_database(stand, contents["since7deb381"])
+    if "since8438b01" in contents:
+        since_8438b01.check_database(stand, contents["since8438b01"])
 
 
 def check_imported(stand, contents):
@@ -173,5 +170,7 @@ def check_imported(stand, contents):
         since_38750cb.check(stand)
     if "since7deb381" in contents:
         since_7deb381.check(stand, contents["since7deb381"], is_imported=True)
+    if "since8438b01" in contents:
+        since_8438b01.check(stand, is_imported=True)
     if "since11b5709" in contents:
         since_11b5709.check_imported(stand, contents["since11b5709"])
