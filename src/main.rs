@@ -120,7 +120,7 @@ async fn serve(config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
     let scheme = if app.is_encrypted() { "https" } else { "http" };
     output::stdout().write_line(format_args!("regent serves on {scheme}://{}", app.local_addr()));
     // This does nothing unless the broker runs as a systemd service with `Type=notify`.
-    if let Err(error) = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]) {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "could not notify systemd that the broker is ready");
     }
     Ok(app.run().await?)

@@ -4,8 +4,9 @@
 //! at a place that follows from lane and sequence number: cheap to write, cheap to compare, and so rarely overlapping
 //! inside one segment that a compressor finds nothing to share.
 
+use core::fmt::NumBuffer;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// Room for the three numbers, the dots and the quotes.
 pub const PAYLOAD_BYTES_MIN: usize = 64;
@@ -63,7 +64,7 @@ impl PayloadPool {
 
     /// Reads a payload back; `None` when any byte of it is not what [`PayloadPool::write`] wrote.
     pub fn read(&self, raw: &[u8]) -> Option<Stamp> {
-        let text = raw.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
+        let text = raw.strip_circumfix(b"\"", b"\"")?;
         if raw.len() != self.payload_bytes {
             return None;
         }
@@ -85,7 +86,7 @@ impl PayloadPool {
 
 /// Appends a decimal number.
 pub fn push_number(out: &mut Vec<u8>, number: u64) {
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Splits a leading decimal number off.

@@ -54,7 +54,7 @@ pub fn with_raw(object: &Value, name: &str, raw: &RawValue) -> String {
 /// Like [`with_raw`], for text that is known to be valid JSON.
 pub fn with_raw_text(object: &Value, name: &str, raw: &str) -> String {
     let text = object.to_string();
-    format!(r#"{},"{name}":{raw}}}"#, text.strip_suffix('}').unwrap_or(&text))
+    format!(r#"{},"{name}":{raw}}}"#, text.trim_suffix('}'))
 }
 
 pub fn decoded<T: DeserializeOwned>(response: &[u8]) -> Result<T, Failure> {

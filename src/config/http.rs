@@ -77,7 +77,7 @@ impl HttpConfig {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let bare = self.host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(&self.host);
+        let bare = self.host.strip_circumfix('[', ']').unwrap_or(&self.host);
         if bare.contains(':') && bare.parse::<Ipv6Addr>().is_err() {
             return Err(ConfigError::invalid(
                 "host",

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use rand::RngCore;
+use rand::Rng;
 
 use super::error::{Attempt, EmbeddedError};
 use crate::config::EncryptionKey;

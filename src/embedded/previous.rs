@@ -141,7 +141,7 @@ pub(super) fn servers(cluster: &Path) -> Vec<i32> {
         return Vec::new();
     };
     let start = format!(" -D {} ", cluster.display());
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = String::from_utf8_lossy_owned(output.stdout);
     let is_ours = |line: &&str| line.contains("/postgres ") || line.contains("/initdb ");
     let lines = text.lines().filter(is_ours).filter(|line| line.contains(&start));
     lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
@@ -152,7 +152,7 @@ pub(super) fn servers(cluster: &Path) -> Vec<i32> {
 fn is_server(command: &[u8]) -> bool {
     let first = command.split(|byte| *byte == 0 || *byte == b' ').next().unwrap_or_default();
     let name = first.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    matches!(name.strip_suffix(b":").unwrap_or(name), b"postgres" | b"postmaster")
+    matches!(name.trim_suffix(b":"), b"postgres" | b"postmaster")
 }
 
 /// Whether a process is exiting. Such a process has an empty command line, but may hold its shared memory for a few

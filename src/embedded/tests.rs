@@ -256,7 +256,7 @@ async fn a_second_broker_on_the_data_directory_is_refused() {
     let dir = data_dir();
     let postgres = start(dir.path()).await.unwrap();
     let refused = start(dir.path()).await.unwrap_err();
-    assert!(matches!(refused, EmbeddedError::DataDirInUse { .. }), "{refused}");
+    std::assert_matches!(refused, EmbeddedError::DataDirInUse { .. });
     let text = refused.to_string();
     assert!(text.contains(&format!("process {}", std::process::id())) && text.contains("--data-dir"), "{text}");
     assert_eq!(query_text(postgres.url(), "SELECT 'here'").await.unwrap(), "here", "the first one is not disturbed");
@@ -331,7 +331,7 @@ async fn unusable_setups_get_a_clear_error() {
     fs::create_dir_all(&cluster).unwrap();
     fs::write(cluster.join("letters.txt"), "mine").unwrap();
     let refused = start(&data).await.unwrap_err();
-    assert!(matches!(refused, EmbeddedError::NotACluster { .. }), "{refused}");
+    std::assert_matches!(refused, EmbeddedError::NotACluster { .. });
     fs::write(cluster.join("PG_VERSION"), "9\n").unwrap();
     let refused = start(&data).await.unwrap_err().to_string();
     assert!(refused.contains("the version that created the existing cluster"), "{refused}");

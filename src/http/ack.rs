@@ -136,7 +136,7 @@ mod tests {
             AckItemResult::refused(AckError::NotUuid("a\"b".into())),
         ];
         let ids = ["a", "", "\u{1}\""].map(Cow::Borrowed);
-        let text = String::from_utf8_lossy(&render(&ids, &answers)).into_owned();
+        let text = String::from_utf8_lossy_owned(render(&ids, &answers));
         assert_eq!(
             text,
             concat!(

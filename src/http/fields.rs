@@ -123,7 +123,7 @@ impl<'a> Field<'a> {
     /// The value if it is a string of valid Unicode.
     pub fn text(self) -> Option<Cow<'a, str>> {
         let quoted = self.json()?;
-        let inner = quoted.strip_prefix('"')?.strip_suffix('"')?;
+        let inner = quoted.strip_circumfix('"', '"')?;
         if inner.contains('\\') {
             serde_json::from_str(quoted).ok().map(Cow::Owned)
         } else {

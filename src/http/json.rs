@@ -1,5 +1,6 @@
 //! Helpers for reading and writing JSON by hand, so that large responses are written straight into their buffer.
 
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
@@ -229,7 +230,7 @@ pub fn headers(out: &mut Vec<u8>, headers: Option<&str>) {
 }
 
 pub fn integer(out: &mut Vec<u8>, value: i64) {
-    out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
+    out.extend_from_slice(value.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Writes the 36 characters of a UUID, without quotes.
@@ -253,13 +254,13 @@ pub fn instant(at: DateTime<Utc>) -> String {
 /// payload, and its ack must not fail because of that.
 pub fn lossy_string(raw: &RawValue) -> Option<Cow<'_, str>> {
     let quoted = raw.get();
-    let inner = quoted.strip_prefix('"')?.strip_suffix('"')?;
+    let inner = quoted.strip_circumfix('"', '"')?;
     if !inner.contains('\\') {
         return Some(Cow::Borrowed(inner));
     }
     // Deserializing as bytes decodes the escapes without validating the Unicode.
     let bytes = serde_json::Deserializer::from_str(quoted).deserialize_bytes(Bytes).ok()?;
-    Some(Cow::Owned(String::from_utf8_lossy(&bytes).into_owned()))
+    Some(Cow::Owned(String::from_utf8_lossy_owned(bytes)))
 }
 
 struct Bytes;

@@ -17,6 +17,7 @@
 //! - `set_config('lock_timeout', '100ms', true) <> ''` is always true. It limits the wait if another transaction locks
 //!   the row between that check and the update.
 
+use core::fmt::NumBuffer;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -98,7 +99,7 @@ impl Encode<'_, Postgres> for RowAddress {
     fn encode_by_ref(&self, buffer: &mut PgArgumentBuffer) -> Result<IsNull, BoxDynError> {
         for (opening, number) in [(b'(', self.0 >> 16), (b',', self.0 & 0xffff)] {
             buffer.push(opening);
-            buffer.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+            buffer.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
         }
         buffer.push(b')');
         Ok(IsNull::No)

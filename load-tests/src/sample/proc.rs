@@ -120,7 +120,7 @@ fn inodes_of(pid: i32) -> HashSet<u64> {
         .flatten()
         .filter_map(|entry| {
             let target = fs::read_link(entry.ok()?.path()).ok()?;
-            target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+            target.to_str()?.strip_circumfix("socket:[", ']')?.parse().ok()
         })
         .collect()
 }

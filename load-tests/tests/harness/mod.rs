@@ -43,6 +43,6 @@ pub async fn regent_load(words: &[&str]) -> Outcome {
     Outcome {
         code: output.status.code().unwrap_or(-1),
         json: serde_json::from_str(&text).unwrap_or_default(),
-        output: String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr),
+        output: String::from_utf8_lossy_owned(output.stdout) + &String::from_utf8_lossy(&output.stderr),
     }
 }

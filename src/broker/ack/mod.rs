@@ -380,7 +380,7 @@ impl Inner {
         };
         done.into_iter().for_each(&mut store_results);
         let run_lane = |lane: Vec<ItemGroup>| async move {
-            let mut done: SmallVec<[(ItemGroup, Settled); 1]> = SmallVec::with_capacity(lane.len());
+            let mut done: SmallVec<(ItemGroup, Settled), 1> = SmallVec::with_capacity(lane.len());
             for group in lane {
                 let settled = self.run_group(call, &group, resolved).await;
                 done.push((group, settled));

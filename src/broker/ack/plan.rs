@@ -21,7 +21,7 @@ pub struct Call {
 pub struct ItemGroup {
     pub partition: PartitionId,
     pub lease: PresentedLease,
-    members: SmallVec<[u32; 12]>,
+    members: SmallVec<u32, 12>,
 }
 
 impl ItemGroup {

@@ -22,11 +22,11 @@ const COUNTERS: usize = 1024;
 
 /// A name in a cache key. A name of usual length is stored inline, so that a lookup needs no allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct NameKey(SmallVec<[u8; 40]>);
+pub(super) struct NameKey(SmallVec<u8, 40>);
 
 impl NameKey {
     pub(super) fn new(name: &str) -> NameKey {
-        NameKey(SmallVec::from_slice(name.as_bytes()))
+        NameKey(SmallVec::from(name.as_bytes()))
     }
 }
 

@@ -437,7 +437,7 @@ mod tests {
         assert_eq!((o.min_pop_wait_time, o.dead_letter_queue, o.namespace.as_str()), (60_000, false, "n"));
         for bad in [json!(1.5), json!("1e3"), json!(4_000_000_000_i64), json!([]), json!(true)] {
             let error = parse(json!({"queue": "q", "options": {"leaseTime": bad}})).unwrap_err();
-            assert!(matches!(error, ConfigureError::Option { name: "leaseTime", .. }), "{error:?}");
+            std::assert_matches!(error, ConfigureError::Option { name: "leaseTime", .. });
         }
         assert_eq!(parse(json!({"options": {}})).unwrap_err(), ConfigureError::QueueRequired);
         assert_eq!(parse(json!({"queue": "q", "mode": "x"})).unwrap_err(), ConfigureError::Mode("x".into()));

@@ -310,7 +310,7 @@ mod tests {
         for _ in 0..20 {
             let answer = submit(&batcher_with).unwrap();
             let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
-            assert!(matches!(answer, Ok(Ok(1))), "{answer:?}");
+            std::assert_matches!(answer, Ok(Ok(1)));
         }
     }
 

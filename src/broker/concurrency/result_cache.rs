@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::Hash;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -43,15 +44,6 @@ struct CachedResult<V> {
     value: V,
     until: Instant,
     cost: Duration,
-}
-
-/// Clears the entry's `is_refreshing` flag on drop, so that another caller can start a refresh.
-struct RefreshGuard(Arc<AtomicBool>);
-
-impl Drop for RefreshGuard {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Release);
-    }
 }
 
 impl<K, V> Default for ResultCache<K, V> {
@@ -107,7 +99,9 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> ResultCache<K, V> {
                 return Ok(Some(result.value.clone()));
             }
             let is_first = !known.is_refreshing.swap(true, Ordering::AcqRel);
-            let refresh = is_first.then(|| RefreshGuard(known.is_refreshing.clone()));
+            // However the refresh ends, another caller must be able to start the next one.
+            let end_refresh = |flag: Arc<AtomicBool>| flag.store(false, Ordering::Release);
+            let refresh = is_first.then(|| DropGuard::new(known.is_refreshing.clone(), end_refresh));
             (known.result.clone(), known.failure.clone(), refresh)
         };
         if let Some(refresh) = refresh {

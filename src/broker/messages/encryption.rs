@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
+use aes_gcm::Aes256Gcm;
 use aes_gcm::aead::{Aead, KeyInit, Payload};
-use aes_gcm::{Aes256Gcm, Nonce};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ impl Encryption {
     }
 
     fn seal_with(&self, associated_data: &[u8], payload: &[u8], iv: [u8; IV_BYTES]) -> Option<Vec<u8>> {
-        let nonce = Nonce::from_slice(iv.get(..NONCE_BYTES)?);
+        let nonce = iv.first_chunk::<NONCE_BYTES>()?.into();
         let sealed = self.cipher.as_ref()?.encrypt(nonce, Payload { msg: payload, aad: associated_data }).ok()?;
         let (text, tag) = sealed.split_at_checked(sealed.len().checked_sub(TAG_BYTES)?)?;
         serde_json::to_vec(&Envelope {
@@ -101,7 +101,7 @@ impl Encryption {
         let tag = STANDARD.decode(envelope.auth_tag).ok().filter(|tag| tag.len() == TAG_BYTES)?;
         let mut sealed = STANDARD.decode(envelope.encrypted).ok()?;
         sealed.extend_from_slice(&tag);
-        let nonce = Nonce::from_slice(iv.get(..NONCE_BYTES)?);
+        let nonce = iv.first_chunk::<NONCE_BYTES>()?.into();
         let open = |aad: &[u8]| cipher.decrypt(nonce, Payload { msg: &sealed, aad }).ok();
         open(&associated_data(queue)).or_else(|| open(&[]))
     }

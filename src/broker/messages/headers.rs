@@ -163,7 +163,7 @@ fn checked_name(raw: &RawValue) -> Result<String, HeadersError> {
 
 /// The text of a JSON string. `None` for any other value, and for a string with half a surrogate pair.
 fn text_of(raw: &RawValue) -> Option<Cow<'_, str>> {
-    let inner = raw.get().strip_prefix('"')?.strip_suffix('"')?;
+    let inner = raw.get().strip_circumfix('"', '"')?;
     if inner.contains('\\') { serde_json::from_str(raw.get()).ok().map(Cow::Owned) } else { Some(inner.into()) }
 }
 

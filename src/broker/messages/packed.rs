@@ -12,12 +12,12 @@ use crate::store::messages::hashes::HashesSince;
 #[derive(Clone, Debug, Default)]
 pub struct Packed {
     /// The hash of each message's transaction id, by which deduplication and acks identify it.
-    pub hashes: SmallVec<[TransactionHash; 1]>,
+    pub hashes: SmallVec<TransactionHash, 1>,
     /// The timestamp in each message's transaction id, if that is a UUIDv7.
-    pub key_timestamps: SmallVec<[Option<DateTime<Utc>>; 1]>,
-    pub ids: SmallVec<[Uuid; 1]>,
+    pub key_timestamps: SmallVec<Option<DateTime<Utc>>, 1>,
+    pub ids: SmallVec<Uuid, 1>,
     /// The position in `body` at which each encoded message ends.
-    pub ends: SmallVec<[usize; 1]>,
+    pub ends: SmallVec<usize, 1>,
     /// All encoded messages, concatenated.
     pub body: Vec<u8>,
     /// Whether at least one payload is not encrypted.

@@ -48,7 +48,7 @@ impl Run {
 pub struct Delivered {
     pub span: ClaimedSpan,
     /// The messages, grouped by segment.
-    pub runs: SmallVec<[Run; 1]>,
+    pub runs: SmallVec<Run, 1>,
     /// The hashes of the messages' transaction ids, in offset order.
     pub hashes: Vec<TransactionHash>,
     /// The last delivered offset, or `None` if no message is delivered.
@@ -95,7 +95,7 @@ pub fn response_bytes(delivered: &[Delivered], group: &str) -> usize {
 }
 
 /// Returns the offset range to read from each leased partition.
-pub fn spans(claims: &[ClaimedSpan]) -> SmallVec<[Span; 1]> {
+pub fn spans(claims: &[ClaimedSpan]) -> SmallVec<Span, 1> {
     claims
         .iter()
         .map(|c| Span { partition: c.claimed.partition, first: c.deliver_from(), last: c.claimed.last })

@@ -132,7 +132,7 @@ pub(super) async fn flush_staged(
 }
 
 /// Adds the partitions for which the caches suffice to the statement. Returns each one's index in the statement.
-fn include_cached(append: &mut GuardedAppend<'_>, batches: &[PartitionBatch]) -> SmallVec<[Option<usize>; 4]> {
+fn include_cached(append: &mut GuardedAppend<'_>, batches: &[PartitionBatch]) -> SmallVec<Option<usize>, 4> {
     let mut included = SmallVec::with_capacity(batches.len());
     for batch in batches {
         let cached = if is_plain(batch) { append.cached(&batch.key) } else { None };
@@ -170,7 +170,7 @@ fn is_plain(batch: &PartitionBatch) -> bool {
 /// Tries to add one partition to the statement.
 fn include(append: &mut GuardedAppend<'_>, expected: Option<LockedPartition>, batch: &PartitionBatch) -> Option<usize> {
     let expected = expected?;
-    let parts: SmallVec<[Part<'_>; 4]> = batch.jobs.iter().map(|job| part_of(0, job)).collect();
+    let parts: SmallVec<Part<'_>, 4> = batch.jobs.iter().map(|job| part_of(0, job)).collect();
     append.include(expected, &parts)
 }
 

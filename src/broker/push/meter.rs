@@ -86,7 +86,7 @@ pub fn count_by_queue(
     results: &[PushResult],
 ) {
     activity.count(Count::PushRequests, 1);
-    let mut queues: SmallVec<[(&str, u64); 1]> = SmallVec::new();
+    let mut queues: SmallVec<(&str, u64), 1> = SmallVec::new();
     for (item, result) in items.iter().zip(results) {
         let stored = match result.status {
             PushStatus::Queued { .. } => 1,

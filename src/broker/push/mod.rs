@@ -23,7 +23,7 @@ pub mod spill;
 use std::sync::Arc;
 
 use foldhash::{HashMap, HashMapExt};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -142,7 +142,7 @@ pub struct PartitionItems<'a> {
     pub queue: &'a str,
     pub partition: &'a str,
     /// The indexes of the items in the request, excluding those that repeat an earlier item's transaction id.
-    pub items: SmallVec<[usize; 12]>,
+    pub items: SmallVec<usize, 12>,
 }
 
 impl PartitionItems<'_> {
@@ -287,11 +287,11 @@ impl PushPath {
         &self,
         groups: &[PartitionItems<'_>],
         producer: Producer<'_>,
-    ) -> BrokerResult<SmallVec<[Option<Queue>; 1]>> {
+    ) -> BrokerResult<SmallVec<Option<Queue>, 1>> {
         if let [only] = groups
             && let Some(queue) = self.queues.cached_named(producer.queue(only.queue))
         {
-            return Ok(smallvec![Some(queue)]);
+            return Ok(SmallVec::from([Some(queue)]));
         }
         let found = Box::pin(self.queues.find_or_create(producer.tenant, &distinct_queues(groups))).await?;
         Ok(groups.iter().map(|group| found.get(group.queue).cloned()).collect())
@@ -305,8 +305,8 @@ impl PushPath {
         groups: &[PartitionItems<'_>],
         queues: &[Option<Queue>],
         producer: Producer<'_>,
-    ) -> SmallVec<[JobOutcome; 1]> {
-        let mut waiting: SmallVec<[_; 1]> = SmallVec::with_capacity(groups.len());
+    ) -> SmallVec<JobOutcome, 1> {
+        let mut waiting: SmallVec<_, 1> = SmallVec::with_capacity(groups.len());
         for (group, queue) in groups.iter().zip(queues) {
             let job = match queue {
                 None => Err(JobError::QueueGone),
@@ -379,7 +379,7 @@ pub fn pack_group(
 pub(super) fn group_items<'a>(items: &[PushItem<'a>]) -> (Vec<PartitionItems<'a>>, Vec<(usize, usize)>) {
     if let [only] = items {
         return (
-            vec![PartitionItems { queue: only.queue, partition: only.partition, items: smallvec![0] }],
+            vec![PartitionItems { queue: only.queue, partition: only.partition, items: SmallVec::from([0]) }],
             Vec::new(),
         );
     }

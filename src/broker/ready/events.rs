@@ -99,7 +99,7 @@ impl ReadyIndex {
         &self,
         queue: QueueId,
         partitions: RangeInclusive<PartitionId>,
-    ) -> SmallVec<[Arc<ReadyGroup>; 4]> {
+    ) -> SmallVec<Arc<ReadyGroup>, 4> {
         let mut states = self.inner.groups.of_queue(queue);
         states.extend(self.inner.named.read().of_queue(queue, partitions));
         states

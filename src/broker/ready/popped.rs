@@ -74,7 +74,7 @@ impl PoppedGroups {
         Some(entry.remove().0)
     }
 
-    pub fn of_queue(&self, queue: QueueId) -> SmallVec<[Arc<ReadyGroup>; 4]> {
+    pub fn of_queue(&self, queue: QueueId) -> SmallVec<Arc<ReadyGroup>, 4> {
         self.by_queue.get(&queue).map(|groups| groups.values().cloned().collect()).unwrap_or_default()
     }
 

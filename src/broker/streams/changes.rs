@@ -148,7 +148,7 @@ impl<'a> Shards<'a> {
         let sealed = sealed.map_err(|why| CycleRefusal::Failed(why.into()))?;
         Ok(StoredValue {
             is_encrypted: sealed.is_some(),
-            text: sealed.map_or(Cow::Borrowed(&*value.text), |json| String::from_utf8_lossy(&json).into_owned().into()),
+            text: sealed.map_or(Cow::Borrowed(&*value.text), |json| String::from_utf8_lossy_owned(json).into()),
             bytes: i32::try_from(value.bytes(key)).unwrap_or(i32::MAX),
             window_end: value.window_end,
         })

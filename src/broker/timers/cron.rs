@@ -13,6 +13,7 @@ use croner::Cron;
 use jiff::tz::{AmbiguousOffset, Offset};
 use thiserror::Error;
 
+use super::cron_syntax;
 use crate::input::time::named_zone::NamedZone;
 
 const SECOND: TimeDelta = TimeDelta::seconds(1);
@@ -29,7 +30,7 @@ pub struct ZonedCron {
 #[derive(Debug, Error)]
 pub enum CronError {
     #[error("cron: {0}")]
-    Expression(#[from] croner::errors::CronError),
+    Expression(#[from] croner::CronError),
     #[error("timeZone must be an IANA time zone name, such as Europe/Berlin")]
     Zone,
 }
@@ -37,9 +38,9 @@ pub enum CronError {
 impl ZonedCron {
     /// Parses an expression and the name of an IANA time zone.
     pub fn parse(expression: &str, zone: &str) -> Result<ZonedCron, CronError> {
-        let cron: Cron = expression.parse()?;
-        // The zone name must be spelled exactly. Older broker versions also read the stored name, and they reject any
-        // other spelling.
+        let cron: Cron = cron_syntax::to_strict(expression)?.parse()?;
+        // The zone name must be spelled exactly. Release 0.7.0 also reads the stored name, and rejects any other
+        // spelling.
         let zone = NamedZone::find(zone).filter(|found| found.name() == Some(zone)).ok_or(CronError::Zone)?;
         let matches_every_hour = (0..24).all(|hour| matches!(cron.pattern.hour_match(hour), Ok(true)));
         Ok(ZonedCron { cron, zone, matches_every_hour })

@@ -6,6 +6,7 @@
 pub mod alarm;
 pub mod changes;
 pub mod cron;
+mod cron_syntax;
 pub mod delayed;
 mod failures;
 pub mod fire;

@@ -66,20 +66,25 @@ impl Repeat {
         self.every_seconds.map(|seconds| TimeDelta::seconds(seconds.into()))
     }
 
-    /// Returns an error message if the schedule is invalid.
+    /// Returns an error message if the stored JSON form is not a schedule that this broker can follow.
+    pub fn stored_error(text: &str) -> Option<String> {
+        Repeat::parse(text).map_or_else(|| Some("repeat is not a schedule".to_owned()), |repeat| repeat.syntax_error())
+    }
+
+    /// Returns an error message if the schedule is invalid, or would never fire.
     pub fn validation_error(&self) -> Option<String> {
+        let never_fires = || self.next(Utc::now()).is_none();
+        self.syntax_error().or_else(|| never_fires().then(|| "cron: the expression matches no future time".to_owned()))
+    }
+
+    fn syntax_error(&self) -> Option<String> {
         match (self.every_seconds, &self.cron) {
             (Some(seconds), None) if self.time_zone.is_none() => (!(1..=SECONDS_MAX).contains(&seconds))
                 .then(|| format!("everySeconds must be between 1 and {SECONDS_MAX}")),
             (None, Some(cron)) if cron.len() > CRON_BYTES_MAX => {
                 Some(format!("cron must not be longer than {CRON_BYTES_MAX} bytes"))
             }
-            (None, Some(cron)) => match ZonedCron::parse(cron, self.zone()) {
-                Err(error) => Some(error.to_string()),
-                Ok(cron) => long_work::run(|| cron.next(Utc::now()))
-                    .is_none()
-                    .then(|| "cron: the expression matches no future time".to_owned()),
-            },
+            (None, Some(cron)) => ZonedCron::parse(cron, self.zone()).err().map(|error| error.to_string()),
             _ => Some("repeat needs either everySeconds, or cron with an optional timeZone".to_owned()),
         }
     }
@@ -214,6 +219,40 @@ mod tests {
         }
     }
 
+    /// The times are those of release 0.7.0, from Friday, 1 January 2027.
+    #[test]
+    fn stored_expressions_keep_their_times() {
+        for (cron, expected) in [
+            ("0/15 * * * *", ["2027-01-01T00:15", "2027-01-01T00:30"]),
+            ("0 0 5, * *", ["2027-01-05T00:00", "2027-02-05T00:00"]),
+            ("0 0 * * jan", ["2027-01-04T00:00", "2027-01-11T00:00"]),
+            ("0 0 * * 5/2", ["2027-01-03T00:00", "2027-01-08T00:00"]),
+            ("0 0 0 1 1 * */2", ["2029-01-01T00:00", "2031-01-01T00:00"]),
+            ("0 0 * * SUN-SUN", ["2027-01-02T00:00", "2027-01-03T00:00"]),
+            ("0 0 * * */FRI", ["2027-01-03T00:00", "2027-01-08T00:00"]),
+            ("0 0 ? * 1,L", ["2027-01-04T00:00", "2027-01-11T00:00"]),
+            ("0 0 2 * 7L", ["2027-01-02T00:00", "2027-02-02T00:00"]),
+            ("0 0 * * sat-sun#L", ["2027-01-30T00:00", "2027-02-27T00:00"]),
+            ("0 0 * * 5#2L", ["2027-01-29T00:00", "2027-02-26T00:00"]),
+            ("0 0 * * 7#2", ["2027-01-10T00:00", "2027-02-14T00:00"]),
+            ("0 0 16W5,L * *", ["2027-01-15T00:00", "2027-01-31T00:00"]),
+            ("0 0 13 * +FRI", ["2027-08-13T00:00", "2028-10-13T00:00"]),
+            ("@weekly", ["2027-01-03T00:00", "2027-01-10T00:00"]),
+        ] {
+            let repeat = repeat(&format!(r#"{{"cron":"{cron}"}}"#));
+            let first = repeat.next(at("2027-01-01T00:00:00Z"));
+            let times = [first, first.and_then(|first| repeat.next(first))];
+            assert_eq!(times, expected.map(|time| Some(at(&format!("{time}:00Z")))), "{cron}");
+        }
+    }
+
+    #[test]
+    fn an_expression_that_the_previous_release_cannot_parse_is_refused() {
+        for cron in ["@midnight", "0 0 LW * *", "*,5 * * * *", "0 0 * * 1-5L", "/5 * * * *", "0 0 15WEEKS * *"] {
+            assert!(repeat(&format!(r#"{{"cron":"{cron}"}}"#)).validation_error().is_some(), "{cron}");
+        }
+    }
+
     #[test]
     fn a_schedule_that_never_fires_is_refused() {
         for text in [
@@ -223,6 +262,8 @@ mod tests {
             r#"{"cron":"x"}"#,
             r#"{"cron":"* * * * *","timeZone":"Nowhere"}"#,
             r#"{"cron":"0 0 30 2 *"}"#,
+            r#"{"cron":"0 0 * * L"}"#,
+            r#"{"cron":"0 0 1 * +"}"#,
         ] {
             assert!(repeat(text).validation_error().is_some(), "{text}");
         }

@@ -1,5 +1,6 @@
 //! Encodes stored rows as the JSON lines of the export format.
 
+use core::fmt::NumBuffer;
 use std::io::Write as _;
 
 use base64::Engine as _;
@@ -135,7 +136,7 @@ impl Encoder {
         let sealed = sealed.map_err(|why| BrokerError::Invalid(why.to_owned()))?;
         let payload = sealed.as_ref().unwrap_or(payload);
         let start = self.out.len();
-        self.out.extend_from_slice(line.strip_suffix('}').unwrap_or(line).as_bytes());
+        self.out.extend_from_slice(line.trim_suffix('}').as_bytes());
         self.end_with_payload(start, queue, payload, *is_encrypted && is_envelope(payload))
     }
 
@@ -208,7 +209,7 @@ impl Encoder {
             let (start, id) = (out.len(), &*frame.id.as_hyphenated().encode_lower(&mut buffer));
             out.extend_from_slice(br#"{"type":"message""#);
             out.extend_from_slice(shared);
-            out.extend_from_slice(itoa::Buffer::new().format(offset).as_bytes());
+            out.extend_from_slice(offset.format_into(&mut NumBuffer::new()).as_bytes());
             string(out, r#","id":"#, id);
             string(out, r#","transactionId":"#, frame.transaction_id.unwrap_or(id));
             for (field, text) in [(r#","traceId":"#, frame.trace_id), (r#","producer":"#, frame.producer_sub)] {

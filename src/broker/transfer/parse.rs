@@ -240,7 +240,7 @@ impl<'a> Parser<'a> {
         let json = serde_json::to_string(&fields).map_err(|error| error.to_string())?;
         Ok(format!(
             r#"{},"encrypted":{},"payload":"\\x{}"}}"#,
-            json.strip_suffix('}').unwrap_or(&json),
+            json.trim_suffix('}'),
             is_encrypted || converted.is_some(),
             hex::encode(converted.as_deref().unwrap_or(&payload))
         ))

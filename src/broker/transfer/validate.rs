@@ -134,7 +134,7 @@ impl Fields<'_> {
             return Err(format!("key must have 1 to {TIMER_KEY_BYTES_MAX} bytes"));
         }
         let Some(repeat) = &self.repeat else { return Ok(()) };
-        Repeat::parse(repeat).ok_or("repeat is not a schedule")?.validation_error().map_or(Ok(()), Err)
+        Repeat::stored_error(repeat).map_or(Ok(()), Err)
     }
 
     fn check_key(&self) -> Result<(), String> {

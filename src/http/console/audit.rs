@@ -1,6 +1,6 @@
 //! The page `/console/audit`, which lists the audit log.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
@@ -45,7 +45,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
     Page::new(Tab::Audit, "Audit trail", body).show(&state, &visitor).await
 }
 
-fn row(entry: &AuditEntry) -> Markup {
+fn row(entry: &AuditEntry) -> Html {
     let details: Map<String, Value> = serde_json::from_str(&entry.details).unwrap_or_default();
     html! {
         tr id={ "a-" (entry.id) } {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use super::frame::{PageResult, Tab, Visitor};
@@ -44,7 +44,7 @@ pub async fn show(state: AppState, visitor: Visitor) -> PageResult {
 }
 
 /// A table of the brokers that ran in the last three hours, with their latest resource use.
-pub async fn broker_table(state: &AppState, history: &History) -> PageResult<Markup> {
+pub async fn broker_table(state: &AppState, history: &History) -> PageResult<Html> {
     let peers = state.broker()?.peers();
     let alive = peers.rows().await?.into_iter().filter(|peer| peer.is_alive).map(|peer| (peer.name, peer.version));
     let own = (peers.name().to_owned(), Some(env!("CARGO_PKG_VERSION").to_owned()));
@@ -101,13 +101,13 @@ fn cpu_line(history: &History, points: &[&BrokerPoint]) -> Vec<Option<f64>> {
     line
 }
 
-fn cpu(history: &History) -> Markup {
+fn cpu(history: &History) -> Html {
     let sum = |values: &[f64]| values.first().copied().unwrap_or(0.0) / 100.0;
     let values = history.total(|point| sum(&point.cpu_user) + sum(&point.cpu_system));
     chart("cpu", "CPU usage", "% of one core, all brokers", history.axis(), &[Series { name: "used", values }])
 }
 
-fn connections(history: &History) -> Markup {
+fn connections(history: &History) -> Html {
     let first = |values: &[f64]| values.first().copied().unwrap_or(0.0);
     let series = [
         Series { name: "in use", values: history.total(|point| first(&point.pool_active)) },
@@ -116,7 +116,7 @@ fn connections(history: &History) -> Markup {
     chart("connections", "Connections to PostgreSQL", "all brokers", history.axis(), &series)
 }
 
-fn this_broker(state: &AppState) -> Markup {
+fn this_broker(state: &AppState) -> Html {
     let Some(broker) = state.broker.get() else { return html! {} };
     let (figures, spool) = (broker.gauges(), state.spool.stats());
     let whole = |number: usize| count(i64::try_from(number).unwrap_or(i64::MAX));
@@ -185,7 +185,7 @@ fn rows(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten().take(ROWS_MAX)
 }
 
-fn database(report: &DatabaseReport) -> Markup {
+fn database(report: &DatabaseReport) -> Html {
     let by_table = |list: &Value, table: &Value, key: &str| {
         list.as_array().and_then(|rows| rows.iter().find(|row| row["table"] == *table)).map(|row| row[key].clone())
     };

@@ -1,9 +1,9 @@
 //! Renders the error message by which dead letters are grouped.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Renders an error message in which ids, dates and numbers were replaced by placeholders, showing those in italics.
-pub fn cause_text(text: &str) -> Markup {
+pub fn cause_text(text: &str) -> Html {
     let pieces = text.split_inclusive('>').map(|piece| {
         let folded =
             ["<address>", "<id>", "<date>", "<n>"].into_iter().find(|placeholder| piece.ends_with(placeholder));

@@ -3,13 +3,13 @@
 
 use std::fmt::Write;
 
-use maud::Markup;
+use maud::Html;
 
 use crate::input::is_control;
 
 /// Replaces control characters in a page's text with `\uXXXX`, which keeps the value of a JSON payload. Attributes and
 /// text areas are left as they are, because forms send them back.
-pub fn visible_controls(page: Markup) -> String {
+pub fn visible_controls(page: Html) -> String {
     let html = page.into_string();
     let is_hidden = |c: char| is_control(c) && !matches!(c, '\t' | '\n' | '\r');
     if !html.contains(is_hidden) {

@@ -5,7 +5,7 @@ pub(super) mod preview;
 
 use axum::extract::RawQuery;
 use chrono::{DurationRound, TimeDelta, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -137,7 +137,7 @@ impl Selection {
     }
 
     /// Hidden inputs that submit this selection with the form whose id is `form`.
-    fn hidden(&self, form: &str) -> Markup {
+    fn hidden(&self, form: &str) -> Html {
         let of_name = |name: &Option<String>| name.clone().unwrap_or_default();
         html! {
             @for cause in &self.choice.causes { input type="hidden" name="cause" value=(cause) form=(form); }
@@ -249,7 +249,7 @@ pub async fn cancel(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     page(&state, &visitor, &Selection::read(None, &visitor)?, html! {}).await
 }
 
-async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> PageResult {
+async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Html) -> PageResult {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
     let jobs = broker.letter_jobs().list(tenant).await?;
     if jobs.iter().any(|job| job.ended_at.is_some_and(|at| Utc::now() - at < TimeDelta::seconds(2))) {
@@ -330,7 +330,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     Page::new(Tab::DeadLetters, title, body).show(state, visitor).await
 }
 
-fn row(cause: &Cause, is_picked: bool) -> Markup {
+fn row(cause: &Cause, is_picked: bool) -> Html {
     let this_hour = Utc::now().duration_trunc(TimeDelta::hours(1)).unwrap_or_default();
     let hours = cause.hours();
     let at = |nth: i32| hours.get(&(this_hour - TimeDelta::hours(1) * nth)).copied().unwrap_or(0);
@@ -356,7 +356,7 @@ fn row(cause: &Cause, is_picked: bool) -> Markup {
     }
 }
 
-fn action_buttons(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Markup {
+fn action_buttons(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Html {
     let total = selection.total(picked.iter().copied());
     if total == 0 {
         return html! {};
@@ -371,7 +371,7 @@ fn action_buttons(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -
     }
 }
 
-fn letters(state: &AppState, selection: &Selection, lines: &[LetterLine]) -> PageResult<Markup> {
+fn letters(state: &AppState, selection: &Selection, lines: &[LetterLine]) -> PageResult<Html> {
     let ids = state.broker()?.ids();
     Ok(html! {
         section.table #letters data-live {

@@ -1,6 +1,6 @@
 //! The button that deletes a queue or a consumer group. `deletions.rs` handles the form that it submits.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::Visitor;
 
@@ -16,7 +16,7 @@ impl Deletion<'_> {
         if self.group.is_some() { ("delete-group", "consumer group") } else { ("delete-queue", "queue") }
     }
 
-    pub fn fields(&self) -> Markup {
+    pub fn fields(&self) -> Html {
         html! {
             input type="hidden" name="queue" value=(self.queue);
             @if let Some(group) = self.group { input type="hidden" name="name" value=(group); }
@@ -24,7 +24,7 @@ impl Deletion<'_> {
     }
 
     /// The button that opens the confirmation form. It is omitted if the visitor lacks permission to delete.
-    pub fn button(&self, visitor: &Visitor) -> Markup {
+    pub fn button(&self, visitor: &Visitor) -> Html {
         let (action, what) = self.kind();
         html! {
             @if visitor.rights.may(action) {

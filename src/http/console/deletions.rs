@@ -1,7 +1,7 @@
 //! Handlers that delete a queue or a consumer group. Unless the request confirms the deletion with `sure=1`, they only
 //! show what would be lost.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
@@ -26,7 +26,7 @@ pub const ROUTES: &[Route] = &[
 const NAMED_MAX: usize = 10;
 
 impl Deletion<'_> {
-    async fn ask(&self, state: &AppState, visitor: &Visitor, consequences: Markup) -> PageResult {
+    async fn ask(&self, state: &AppState, visitor: &Visitor, consequences: Html) -> PageResult {
         let ((action, what), queue) = (self.kind(), escaped(self.queue));
         let (tab, name, back, path) = match self.group {
             Some(group) => (

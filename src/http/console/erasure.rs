@@ -1,7 +1,7 @@
 //! Forms that empty a queue, erase a partition or remove a message. Unless the request confirms with `sure=1`, they only
 //! show what would be lost.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::forms::{outcome, required, submitted};
 use super::frame::{PageResult, Tab, Visitor};
@@ -30,7 +30,7 @@ fn action_of(extent: Extent<'_>) -> (&'static str, &'static str) {
     }
 }
 
-fn fields(queue: &str, extent: Extent<'_>) -> Markup {
+fn fields(queue: &str, extent: Extent<'_>) -> Html {
     html! {
         input type="hidden" name="queue" value=(queue);
         @if let Some(partition) = extent.partition() { input type="hidden" name="partition" value=(partition); }
@@ -39,7 +39,7 @@ fn fields(queue: &str, extent: Extent<'_>) -> Markup {
 }
 
 /// The button that opens the preview. It is omitted if the visitor lacks permission.
-pub fn button(visitor: &Visitor, queue: &str, extent: Extent<'_>) -> Markup {
+pub fn button(visitor: &Visitor, queue: &str, extent: Extent<'_>) -> Html {
     let (action, label) = action_of(extent);
     html! { @if visitor.rights.may(action) {
         form.deletion method="post" action=(action) { (fields(queue, extent)) button.risky { (label) "…" } }
@@ -47,7 +47,7 @@ pub fn button(visitor: &Visitor, queue: &str, extent: Extent<'_>) -> Markup {
 }
 
 /// The forms on a queue's page.
-pub fn of_queue(visitor: &Visitor, queue: &str) -> Markup {
+pub fn of_queue(visitor: &Visitor, queue: &str) -> Html {
     html! {
         @if visitor.rights.may("erase-partition") {
             form.deletion method="post" action="erase-partition" {
@@ -102,7 +102,7 @@ async fn submit(state: &AppState, visitor: &Visitor, form: &Query, extent: Exten
     Page { is_static: true, ..Page::new(Tab::Queues, title, body) }.show(state, visitor).await
 }
 
-fn summary(extent: Extent<'_>, erased: &Erased) -> Markup {
+fn summary(extent: Extent<'_>, erased: &Erased) -> Html {
     let counts = erased.counts;
     let groups: Vec<&str> = erased.received_by.iter().map(|group| group_name(group)).collect();
     html! {
@@ -115,7 +115,7 @@ fn summary(extent: Extent<'_>, erased: &Erased) -> Markup {
     }
 }
 
-fn question(visitor: &Visitor, queue: &str, extent: Extent<'_>, erased: &Erased) -> Markup {
+fn question(visitor: &Visitor, queue: &str, extent: Extent<'_>, erased: &Erased) -> Html {
     let (action, label) = action_of(extent);
     let rest = match extent {
         Extent::Queue => "messages".to_owned(),

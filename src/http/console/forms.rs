@@ -1,7 +1,7 @@
 //! Helpers for the console's HTML forms: parsing submissions, and rendering fields, errors and result notices.
 
 use axum::http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::PageResult;
 use super::text::State;
@@ -18,7 +18,7 @@ pub fn required<'a>(query: &'a Query, key: &str) -> ApiResult<&'a str> {
 }
 
 /// A notice that reports the result of an action at the top of a page.
-pub fn outcome(state: State, text: &Markup) -> Markup {
+pub fn outcome(state: State, text: &Html) -> Html {
     html! { p.note.outcome #outcome role="status" { span class={ "state " (state.into_str()) } { (text) } } }
 }
 
@@ -54,7 +54,7 @@ impl Errors {
     }
 
     /// Renders a form field with its label, its help text `about`, and its validation error if it has one.
-    pub fn field(&self, name: &str, label: &Markup, control: Control, value: &str, about: &str) -> Markup {
+    pub fn field(&self, name: &str, label: &Html, control: Control, value: &str, about: &str) -> Html {
         let error = self.0.iter().find(|(field, _)| *field == name).map(|(_, error)| error);
         let (id, notes, is_invalid) = (format!("field-{name}"), format!("about-{name}"), error.map(|_| "true"));
         html! {

@@ -6,7 +6,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::controls::visible_controls;
 use super::rights::Rights;
@@ -101,7 +101,7 @@ pub fn headers() -> HeaderMap {
 
 /// Renders the whole HTML document. All its URLs are relative, so that the console works behind a reverse proxy under
 /// any path.
-pub fn html_document(title: &str, tab: Option<Tab>, navigation: Markup, content: Markup) -> String {
+pub fn html_document(title: &str, tab: Option<Tab>, navigation: Html, content: Html) -> String {
     let icon = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Cpath \
                 d='M2 4h12M2 8h8M2 12h5' stroke='%230b5c8a' stroke-width='2.4' stroke-linecap='round'/%3E%3C/svg%3E";
     visible_controls(html! {

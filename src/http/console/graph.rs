@@ -2,7 +2,7 @@
 //! `console.js` can read the values back from them.
 
 use chrono::{DateTime, DurationRound, TimeDelta, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text::{State, count};
 use crate::http::json::instant;
@@ -16,7 +16,7 @@ const TICKS_MAX: i64 = 4;
 
 /// Renders a sparkline, with gaps for unknown values. If `since` is `(index, state)`, the line has the colour of that
 /// health state from `index` on.
-pub fn spark(values: &[Option<f64>], since: Option<(usize, State)>) -> Markup {
+pub fn spark(values: &[Option<f64>], since: Option<(usize, State)>) -> Html {
     let most = values.iter().flatten().fold(0.0_f64, |most, value| most.max(*value)).max(f64::MIN_POSITIVE);
     // Leave 5 % of the height above the highest point, so that its stroke is not clipped.
     let height = |value: f64| (SPARKLINE_HEIGHT - value / most * 0.95 * SPARKLINE_HEIGHT).round();
@@ -50,7 +50,7 @@ fn line(values: &[Option<f64>], first: usize, height: impl Fn(f64) -> f64) -> St
 }
 
 /// A small bar chart of counts in equal time intervals.
-pub fn bars(values: &[i64]) -> Markup {
+pub fn bars(values: &[i64]) -> Html {
     let most = values.iter().copied().max().unwrap_or(0).max(1) as f64;
     let bar = |(nth, value): (usize, &i64)| match value {
         0 => String::new(),
@@ -66,7 +66,7 @@ pub fn bars(values: &[i64]) -> Markup {
 
 /// Renders a bar that splits a consumer group's lag on a partition into leased and waiting messages. `most` is the lag
 /// that fills the whole width.
-pub fn lag_bar(leased: i64, lag: i64, most: i64) -> Markup {
+pub fn lag_bar(leased: i64, lag: i64, most: i64) -> Html {
     let share = |part: i64| format!("{:.1}%", part as f64 / most.max(1) as f64 * 100.0);
     let waiting = (lag - leased).max(0);
     html! {
@@ -100,7 +100,7 @@ pub fn fitted_start(mut is_known: impl ExactSizeIterator<Item = bool>) -> usize 
 }
 
 /// Renders a line chart. The first series is the main one, and is drawn on top.
-pub fn chart(id: &str, title: &str, unit: &str, axis: Axis, series: &[Series<'_>]) -> Markup {
+pub fn chart(id: &str, title: &str, unit: &str, axis: Axis, series: &[Series<'_>]) -> Html {
     let most = series.iter().flat_map(|one| one.values.iter().flatten()).fold(0.0_f64, |most, value| most.max(*value));
     let (step, top) = scale(most);
     let steps = series.iter().map(|one| one.values.len()).max().unwrap_or(0).saturating_sub(1).max(1);

@@ -2,7 +2,7 @@
 //! runs a seek.
 
 use chrono::{DateTime, Datelike, DurationRound, FixedOffset, TimeDelta, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 
 use super::delete_button::Deletion;
@@ -201,7 +201,7 @@ pub async fn change_jobs(state: AppState, visitor: Visitor, body: CommandBody) -
     page(&state, &visitor, &selection, notice).await
 }
 
-fn goal(to: SeekTo) -> Markup {
+fn goal(to: SeekTo) -> Html {
     match to {
         SeekTo::End => html! { "the end" },
         SeekTo::Offset(offset) => html! { "offset " (count(offset.0)) },
@@ -210,7 +210,7 @@ fn goal(to: SeekTo) -> Markup {
     }
 }
 
-async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> PageResult {
+async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Html) -> PageResult {
     let (broker, caller) = (state.broker()?, visitor.caller);
     let (name, group) = (selection.queue.as_str(), selection.group.as_str());
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
@@ -300,7 +300,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         .await
 }
 
-fn seek_form(selection: &Selection) -> Markup {
+fn seek_form(selection: &Selection) -> Html {
     html! {
         h2 { "Seek: move this consumer group to" }
         fieldset {
@@ -325,7 +325,7 @@ fn seek_form(selection: &Selection) -> Markup {
 }
 
 /// The preview of the selected seek, and the button that runs it.
-async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> PageResult<Markup> {
+async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> PageResult<Html> {
     let Some(to) = selection.to() else {
         let needs_time = selection.goal == "time";
         return Ok(html! {

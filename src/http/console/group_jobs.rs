@@ -1,7 +1,7 @@
 //! The tables of a consumer group's running, retrying and waiting jobs, and the buttons that retry or dead-letter them.
 
 use chrono::Utc;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::forms::{outcome, required};
 use super::frame::{PageResult, Visitor};
@@ -24,7 +24,7 @@ pub async fn section(
     group: &str,
     wanted: JobState,
     from: Option<&str>,
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     let (broker, key) = (state.broker()?, wanted.into_str());
     let mut range = JobFilter { group, state: Some(wanted), partition: None, offset: None }.range(queue);
     if let Some(from) = from {
@@ -98,7 +98,7 @@ pub fn summary(job: &Job) -> String {
     format!("{attempts}, {age}{event} {}", due_in(job))
 }
 
-fn row(visitor: &Visitor, queue: &str, listed: &ListedJob, ids: IdSpace) -> Markup {
+fn row(visitor: &Visitor, queue: &str, listed: &ListedJob, ids: IdSpace) -> Html {
     let (id, job) = (listed.id.as_str(), &listed.job);
     let (partition, offset) = (ids.partition(job.row.partition).to_string(), job.row.offset.0.to_string());
     html! {
@@ -118,7 +118,7 @@ fn row(visitor: &Visitor, queue: &str, listed: &ListedJob, ids: IdSpace) -> Mark
 }
 
 /// Renders a job on the page of its message.
-pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
+pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Html {
     html! {
         p { (summary(job)) "." }
         @if let Some(error) = &job.last_error { p { "Last error: " (visitor.rights.payload(|| html! { code { (error) } })) } }
@@ -126,12 +126,12 @@ pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
     }
 }
 
-fn buttons(visitor: &Visitor, queue: &str, job: &Job) -> Markup {
+fn buttons(visitor: &Visitor, queue: &str, job: &Job) -> Html {
     html! { @if visitor.rights.may("change-jobs") { form.acts method="post" action="change-jobs" { (controls(queue, job)) } } }
 }
 
 /// The fields and buttons of a form for [`apply`].
-pub fn controls(queue: &str, job: &Job) -> Markup {
+pub fn controls(queue: &str, job: &Job) -> Html {
     let row = &job.row;
     let warning =
         (row.state == JobState::Running).then_some("Takes the job from its consumer, but does not stop the handler");
@@ -152,7 +152,7 @@ fn total_of(page: &JobPage) -> String {
     if page.total > Console::JOBS_COUNTED { format!("over {shown}") } else { shown }
 }
 
-fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) -> Markup {
+fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) -> Html {
     html! {
         details.switches {
             summary { @if state == JobState::Waiting { "Dead-letter all (" } @else { "Retry or dead-letter all (" } (total_of(page)) ")" }
@@ -172,7 +172,7 @@ fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) ->
 }
 
 /// Runs the action of a submitted form, and returns the notice that reports its result.
-pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageResult<Markup> {
+pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageResult<Html> {
     let (action, done) = match required(form, "act")? {
         "retry" => (JobAction::Retry, "will be retried now"),
         "dead-letter" => (JobAction::DeadLetter, "went to the dead letters"),

@@ -3,7 +3,7 @@
 mod row;
 
 use futures_util::future::try_join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::forms::submitted;
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
@@ -115,7 +115,7 @@ async fn change(state: AppState, visitor: Visitor, body: CommandBody) -> PageRes
     page(&state, &visitor, &selection, notice).await
 }
 
-async fn page(state: &AppState, visitor: &Visitor, selection: &Selection<'_>, notice: Markup) -> PageResult {
+async fn page(state: &AppState, visitor: &Visitor, selection: &Selection<'_>, notice: Html) -> PageResult {
     let (wanted, id) = (selection.field("state"), selection.field("text"));
     let (mut states, mut sections) = (vec![("", "Any state")], Vec::new());
     for list @ (key, title, _) in LISTS {
@@ -149,7 +149,7 @@ async fn section(
     visitor: &Visitor,
     selection: &Selection<'_>,
     (key, title, kind): List,
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     let (broker, search, view) = (state.broker()?, &selection.search, selection.own_address());
     let page = broker.console().search_jobs(broker.jobs(), kind, search).await?;
     // Most installations have no such jobs, so the empty list appears only on request.

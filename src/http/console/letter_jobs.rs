@@ -1,6 +1,6 @@
 //! Renders the progress of replay and delete jobs at the top of the dead-letter page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text::{count, moment, seconds_since};
 use crate::broker::admin::letter_jobs::{JobAction, JobState, LetterJob};
@@ -10,7 +10,7 @@ const ENDED_SECONDS: f64 = 3_600.0;
 const ENDED_MAX: usize = 2;
 
 /// Renders the background jobs that replay or delete dead letters: first the running ones, then the latest finished.
-pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
+pub fn list(jobs: &[LetterJob], may_stop: bool) -> Html {
     let ended = jobs.iter().filter(|job| job.ended_at.is_some_and(|at| seconds_since(at) < ENDED_SECONDS));
     html! {
         div #jobs data-live="always" role="status" {
@@ -35,7 +35,7 @@ pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
     }
 }
 
-fn so_far(job: &LetterJob) -> Markup {
+fn so_far(job: &LetterJob) -> Html {
     html! {
         (count(job.done)) " of " (count(job.total))
         @match job.order.action { JobAction::Replay => " dead letters replayed", JobAction::Delete => " dead letters deleted", }

@@ -6,7 +6,7 @@ mod replays;
 use axum::extract::RawQuery;
 use axum::http::StatusCode;
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::value::RawValue;
 
 use super::dead_letters::OLDER_BROKER;
@@ -72,12 +72,12 @@ impl Selection {
 pub async fn show(state: AppState, visitor: Visitor, RawQuery(raw): RawQuery) -> PageResult {
     let (mut selection, query) = (Selection::read(raw.as_deref())?, Query::parse(raw.as_deref())?);
     // Together with a queue, the partition is given by its name.
-    let Some(queue) = query.name("queue")? else { return page(&state, &visitor, &selection, html! {}).await };
+    let Some(queue) = query.name("queue")? else { return page(&state, &visitor, &selection, None).await };
     let (jobs, name) = (state.broker()?.jobs(), query.name("partition")?.unwrap_or(DEFAULT_PARTITION));
     let response = match jobs.partition_id(visitor.caller.queue(queue), name).await? {
         Some(id) => {
             selection.partition = id;
-            page(&state, &visitor, &selection, html! {}).await?
+            page(&state, &visitor, &selection, None).await?
         }
         None => {
             not_found(&state, &visitor, Tab::Messages, &format!("Partition {name} of queue {queue} not found")).await?
@@ -100,7 +100,7 @@ pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     let selection = submitted_selection(&body)?;
     let wanted = LetterSelector::Message(selection.partition.clone(), selection.id.clone());
     let notice = replay_letter(&state, &visitor, &wanted, selection.only_failed_group).await?;
-    page(&state, &visitor, &selection, notice).await
+    page(&state, &visitor, &selection, Some(notice)).await
 }
 
 /// Replays one dead letter, and returns the notice that reports the result.
@@ -109,7 +109,7 @@ pub(super) async fn replay_letter(
     visitor: &Visitor,
     wanted: &LetterSelector,
     only_failed_group: bool,
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     if state.spool.maintenance() {
         return Ok(outcome(Health::Bad, &html! { "Dead letters cannot be replayed while push maintenance is on." }));
     }
@@ -155,16 +155,16 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
             @else { span.state.warn { "Nothing was deleted, because this message has no dead letter." } }
         }
     };
-    page(&state, &visitor, &selection, notice).await
+    page(&state, &visitor, &selection, Some(notice)).await
 }
 
-async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> PageResult {
+async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Option<Html>) -> PageResult {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
     let at = selection.at();
     let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, at).await? else {
         let replays = Replays::of_expired(state, visitor, selection).await?;
-        if !notice.0.is_empty() || replays.status().is_some() {
-            let body = html! { (notice) @if replays.status().is_some() { p.more { "The original message is no longer stored." } (replays.sections()) } };
+        if notice.is_some() || replays.status().is_some() {
+            let body = html! { (notice.unwrap_or_default()) @if replays.status().is_some() { p.more { "The original message is no longer stored." } (replays.sections()) } };
             let page = Page::new(Tab::Messages, selection.id.clone(), body);
             return Page { is_static: true, ..page }.show(state, visitor).await;
         }
@@ -207,7 +207,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         html! { a href=(selection.address(shape)) aria-current=[is_now.then_some("true")] { (name) } }
     };
     let body = html! {
-        (notice)
+        (notice.unwrap_or_default())
         dl.facts {
             div { dt { "Queue" } dd { a href=(link("queue", &[("name", &place.queue_name)])) { (place.queue_name) } } }
             div { dt { "Partition" } dd { a.cut.narrow title=(place.partition_name) href=(link("messages", &[("queue", &place.queue_name), ("partition", &place.partition_name), ("since", "7d")])) { (place.partition_name) } } }
@@ -280,7 +280,7 @@ fn dead_letter_section(
     retries: i32,
     reason: &str,
     message: &ListedMessage,
-) -> Markup {
+) -> Html {
     let path = format!("api/v1/messages/{}/{}", escaped(&selection.partition), escaped(&selection.id));
     html! {
         article.story {
@@ -313,7 +313,7 @@ fn dead_letter_section(
 /// What is known about a message in one group, beyond the group's cursor.
 struct Progress<'a> {
     /// Set if the message is a job of the group.
-    details: Option<Markup>,
+    details: Option<Html>,
     /// Whether that job has never reached a consumer.
     is_new: bool,
     /// Why a message that is not yet a job waits.
@@ -330,7 +330,7 @@ fn group_section(
     events: &[MessageEvent],
     failures: &[GroupFailure],
     Progress { details: job, is_new, waits_for }: Progress<'_>,
-) -> Markup {
+) -> Html {
     let events = || events.iter().filter(|event| event.group_name == cursor.group);
     let failure = failures.iter().find(|failure| failure.group_name == cursor.group);
     let last_event = events().filter(|event| !matches!(event.kind, EventKind::Refused)).max_by_key(|event| event.at);
@@ -384,7 +384,7 @@ fn group_section(
     }
 }
 
-fn event_row(event: &MessageEvent) -> Markup {
+fn event_row(event: &MessageEvent) -> Html {
     let (what, whom) = match event.kind {
         EventKind::Delivered => ("Delivered", " to "),
         EventKind::AutoAcked => ("Delivered with auto-ack", " to "),
@@ -410,7 +410,7 @@ fn event_row(event: &MessageEvent) -> Markup {
 }
 
 /// Renders the trace events that applications have recorded for the message.
-fn trace_events(visitor: &Visitor, traces: &[TraceRow], pushed_at: DateTime<Utc>) -> Markup {
+fn trace_events(visitor: &Visitor, traces: &[TraceRow], pushed_at: DateTime<Utc>) -> Html {
     html! {
         @if !traces.is_empty() {
             article.story {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use chrono::{DurationRound, TimeDelta, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::group::parse_local_time;
@@ -158,7 +158,7 @@ async fn messages_of(
     Ok((console.search(&search).await?, true))
 }
 
-fn row(visitor: &Visitor, message: &ListedMessage, size: Option<usize>, ids: IdSpace) -> Markup {
+fn row(visitor: &Visitor, message: &ListedMessage, size: Option<usize>, ids: IdSpace) -> Html {
     let (place, partition) = (&message.place, ids.partition(message.place.partition).to_string());
     let (state, status_text) = state_of(message.status);
     let data = message.frame.as_ref().and_then(|frame| frame.payload.as_deref());

@@ -1,7 +1,7 @@
 //! Describes each queue option for the console and `regent queue`: its meaning, how its value is displayed, and how user
 //! input is parsed.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use super::frame::Visitor;
@@ -255,7 +255,7 @@ pub fn warnings(options: &QueueOptions) -> Vec<String> {
 }
 
 /// Lists the options that differ from their defaults, followed by the others in a collapsed section.
-pub(super) fn list(queue: &Queue, visitor: &Visitor) -> Markup {
+pub(super) fn list(queue: &Queue, visitor: &Visitor) -> Html {
     let options = &queue.options;
     let (usual, set): (Vec<&Setting>, Vec<&Setting>) = settings().partition(|setting| setting.is_default(options));
     let (for_queen, usual): (Vec<&Setting>, Vec<&Setting>) =

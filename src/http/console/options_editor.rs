@@ -1,6 +1,6 @@
 //! `/console/queue-options`: the form that creates a queue or changes its options.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 
 use super::forms::{Control, Errors, invalid, outcome, required, submitted, typed_name};
@@ -81,7 +81,7 @@ impl Editor {
         Ok(request)
     }
 
-    fn field(&self, setting: &Setting, before: &Query) -> Markup {
+    fn field(&self, setting: &Setting, before: &Query) -> Html {
         let source = if self.given.given(setting.key) { &self.given } else { before };
         let mut about = setting.about.to_owned();
         if let Kind::Time(unit, _) = setting.kind {
@@ -103,7 +103,7 @@ impl Editor {
         self.errors.field(setting.key, &label, control, source.text(setting.key).unwrap_or_default(), &about)
     }
 
-    async fn page(&self, state: &AppState, visitor: &Visitor, notice: Markup) -> PageResult {
+    async fn page(&self, state: &AppState, visitor: &Visitor, notice: Html) -> PageResult {
         let before = Query::parse(Some(&self.before))?;
         let is_changed = |one: &Setting| self.given.given(one.key) && self.given.text(one.key) != before.text(one.key);
         let sections = html! {
@@ -212,7 +212,7 @@ pub async fn configure(state: AppState, visitor: Visitor, body: CommandBody) -> 
     save(&state, &visitor, request, &html! { "The options were saved." }).await
 }
 
-async fn save(state: &AppState, visitor: &Visitor, request: ConfigureRequest, done: &Markup) -> PageResult {
+async fn save(state: &AppState, visitor: &Visitor, request: ConfigureRequest, done: &Html) -> PageResult {
     let (queue, _) = state.broker()?.queue_admin().configure(visitor.caller.tenant, request).await?;
     state.broker()?.console().forget();
     queue_page(state, visitor, &queue.name, &Query::default(), outcome(Health::Ok, done)).await

@@ -1,7 +1,7 @@
 //! The console's start page: current problems, traffic, the busiest queues and the brokers.
 
 use axum::response::{IntoResponse, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::brokers::broker_table;
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
@@ -72,7 +72,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
 }
 
 /// Renders the summary below the overview's problem list: how many problems did not fit, and the total backlog.
-fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> Markup {
+fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> Html {
     html! {
         p.more #others data-live {
             @if omitted > 0 { "The list leaves out " (counted(omitted as i64, "more problem")) ". " }
@@ -85,7 +85,7 @@ fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> 
     }
 }
 
-fn first_steps(visitor: &Visitor) -> Markup {
+fn first_steps(visitor: &Visitor) -> Html {
     let endpoint = &visitor.endpoint;
     let item = r#"{"items":[{"queue":"orders","partition":"customer-42","payload":{"total":19.99}}]}"#;
     html! {
@@ -122,7 +122,7 @@ fn delivery_health(queue: &str, is_paused: bool, groups: Option<&Groups>) -> (He
     own.min_by_key(|(state, _)| *state).unwrap_or((Health::Unknown, "no consumer groups"))
 }
 
-pub fn queue_table(queues: &[RankedQueue], groups: Option<&Groups>, history: &History) -> Markup {
+pub fn queue_table(queues: &[RankedQueue], groups: Option<&Groups>, history: &History) -> Html {
     html! {
         table {
             thead { tr {

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use chrono::Utc;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::controls::visible_controls;
 use super::frame::{PageResult, Tab, Visitor, headers, html_document};
@@ -19,8 +19,8 @@ pub struct Page {
     pub title: String,
     pub tab: Tab,
     /// The page's heading, with its status and action links.
-    pub head: Markup,
-    pub body: Markup,
+    pub head: Html,
+    pub body: Html,
     /// Reserves space in the broker's memory budget for the payloads on this page, until the response has been sent.
     pub held: Option<Held>,
     /// The number of detected problems and their worst severity, for the navigation bar. `None` if not yet computed.
@@ -33,7 +33,7 @@ pub struct Page {
 
 impl Page {
     /// Creates a page whose heading is its title.
-    pub fn new(tab: Tab, title: impl Into<String>, body: Markup) -> Page {
+    pub fn new(tab: Tab, title: impl Into<String>, body: Html) -> Page {
         let title = title.into();
         Page {
             tab,
@@ -47,7 +47,7 @@ impl Page {
         }
     }
 
-    pub fn with_heading(self, head: Markup) -> Page {
+    pub fn with_heading(self, head: Html) -> Page {
         Page { head, ..self }
     }
 
@@ -84,7 +84,7 @@ impl Page {
     }
 }
 
-async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageResult<Markup> {
+async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageResult<Html> {
     let console = state.broker()?.console();
     let tenant = visitor.caller.tenant;
     let (totals, used) = tokio::try_join!(console.overview(tenant), console.features_in_use(tenant))?;
@@ -93,7 +93,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageRes
         Some(problems) => problems,
         None => problems::find(state, visitor).await?.count(),
     };
-    let entry = |own: Tab, address: &str, name: &str, beside: Markup| {
+    let entry = |own: Tab, address: &str, name: &str, beside: Html| {
         html! { a href=(address) aria-current=[(page.tab == own).then_some("page")] { (name) " " (beside) } }
     };
     let number = |id: &str, number: Option<i64>| html! { span id=(id) data-live="always" { (known(number, count)) } };

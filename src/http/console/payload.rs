@@ -1,6 +1,6 @@
 //! Renders a JSON payload as a collapsible tree or as raw text. All content is HTML-escaped.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 /// The tree view of a JSON payload shows at most this many values. A payload may contain millions.
@@ -16,14 +16,14 @@ const RAW_CHARS: usize = 200_000;
 const PARSED_BYTES_MAX: usize = 256 << 10;
 
 /// Renders a payload as a tree. Returns `None` if the payload is too large or cannot be parsed.
-pub fn folded(json: &[u8]) -> Option<Markup> {
+pub fn folded(json: &[u8]) -> Option<Html> {
     if json.len() > PARSED_BYTES_MAX {
         return None;
     }
     serde_json::from_slice::<Value>(json).ok().as_ref().map(tree)
 }
 
-fn tree(value: &Value) -> Markup {
+fn tree(value: &Value) -> Html {
     let mut left = VALUES_MAX;
     html! {
         div.tree { (node(None, value, 0, &mut left)) }
@@ -31,14 +31,14 @@ fn tree(value: &Value) -> Markup {
     }
 }
 
-fn node(name: Option<&str>, value: &Value, level: usize, left: &mut usize) -> Markup {
+fn node(name: Option<&str>, value: &Value, level: usize, left: &mut usize) -> Html {
     if *left == 0 {
         return html! {};
     }
     *left -= 1;
     let label = html! { @if let Some(name) = name { (name) i { ":" } " " } };
     let many = |count: usize, one: &str| format!("{count} {one}{}", if count == 1 { "" } else { "s" });
-    let branch = |what: String, inner: Vec<Markup>| {
+    let branch = |what: String, inner: Vec<Html>| {
         html! {
             details open[level < OPEN_LEVELS] {
                 summary { (label) i { (what) } }
@@ -63,7 +63,7 @@ fn node(name: Option<&str>, value: &Value, level: usize, left: &mut usize) -> Ma
 }
 
 /// Renders a payload as it was pushed, truncated to [`RAW_CHARS`] characters.
-pub fn raw(json: &[u8]) -> Markup {
+pub fn raw(json: &[u8]) -> Html {
     let start = start(json, RAW_CHARS);
     html! {
         pre.curl #raw { (start) }

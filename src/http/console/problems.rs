@@ -5,7 +5,7 @@ mod lagging;
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cause::cause_text;
 use super::frame::{PageResult, Visitor};
@@ -90,7 +90,7 @@ pub async fn notes(
     visitor: &Visitor,
     queue: &str,
     group: Option<&str>,
-) -> PageResult<(Markup, Option<bool>)> {
+) -> PageResult<(Html, Option<bool>)> {
     let all = state.broker()?.problems();
     let is_complete = all.freshen(CHECK_WAIT).await;
     let per_kind = if group.is_some() { OF_QUEUE_MAX } else { NAMED_MAX };
@@ -113,7 +113,7 @@ pub async fn notes(
     Ok((notes, problems.iter().map(|problem| problem.is_critical).max()))
 }
 
-fn remedy(problem: &Problem) -> Markup {
+fn remedy(problem: &Problem) -> Html {
     html! { (problem.remedy) @if !problem.command.is_empty() { " " code.command { (problem.command) } } }
 }
 
@@ -128,7 +128,7 @@ fn charted(problem: &Problem) -> Option<Subject> {
     Some(Subject { queue, group: Some(problem.group.clone()?) })
 }
 
-pub async fn list(state: &AppState, visitor: &Visitor, problems: &[Problem]) -> PageResult<Markup> {
+pub async fn list(state: &AppState, visitor: &Visitor, problems: &[Problem]) -> PageResult<Html> {
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let subjects: Vec<Subject> = problems.iter().filter_map(charted).collect();
     let trends = console.trends(Some((tenant, subjects.clone())), RECENT).await?;
@@ -151,14 +151,14 @@ pub async fn list(state: &AppState, visitor: &Visitor, problems: &[Problem]) -> 
     Ok(html! { ol.needs #needs data-live { @for problem in problems { (row(problem, details(problem))) } } })
 }
 
-fn lag_details(problem: &Problem, minutes: &[TrendPoint], letters: Option<&NewLetters>) -> (Markup, Markup) {
+fn lag_details(problem: &Problem, minutes: &[TrendPoint], letters: Option<&NewLetters>) -> (Html, Html) {
     let cause = letters.zip(problem.group.as_ref()).and_then(|(new, group)| new.latest_errors.get(group));
     let lags: Vec<Option<f64>> = minutes.iter().map(|minute| minute.lag).collect();
     let begun = minutes.partition_point(|minute| Some(minute.at) < problem.since);
     (lagging::activity(minutes, cause), spark(&lags, Some((begun, severity(problem)))))
 }
 
-fn letter_details(problem: &Problem, new: &NewLetters) -> (Markup, Markup) {
+fn letter_details(problem: &Problem, new: &NewLetters) -> (Html, Html) {
     let commonest = new.causes.values().max_by_key(|(letters, _)| *letters).map_or("", |(_, error)| error.as_str());
     let begun = new.by_hour.iter().rposition(|letters| *letters == 0).map_or(0, |nth| nth + 1);
     let text = html! {
@@ -168,7 +168,7 @@ fn letter_details(problem: &Problem, new: &NewLetters) -> (Markup, Markup) {
     (text, spark(&new.by_hour.map(|letters| Some(letters as f64)), Some((begun, severity(problem)))))
 }
 
-fn row(problem: &Problem, (details, sparkline): (Markup, Markup)) -> Markup {
+fn row(problem: &Problem, (details, sparkline): (Html, Html)) -> Html {
     let (address, label) = destination(problem);
     let (amount, unit) = match problem.unit.strip_prefix("bytes ") {
         Some(unit) => (bytes(problem.amount), unit),

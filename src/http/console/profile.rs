@@ -1,11 +1,11 @@
 //! The part of a queue's page that shows what SQS clients have stored with the queue.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text::{counted, link};
 use crate::broker::catalog::queues::Queue;
 
-pub(super) fn list(queue: &Queue) -> Markup {
+pub(super) fn list(queue: &Queue) -> Html {
     let Some(profile) = &queue.profile.0 else { return html! {} };
     html! {
         div.bar { h2 { @if profile.fifo { "SQS FIFO queue" } @else { "SQS standard queue" } } }

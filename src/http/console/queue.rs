@@ -1,7 +1,7 @@
 //! The page `/console/queue`: the statistics, consumer groups, partitions and options of one queue.
 
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
@@ -64,7 +64,7 @@ pub async fn queue_not_found(state: &AppState, visitor: &Visitor, name: &str) ->
 }
 
 /// Renders the page of a queue. `notice` is shown at the top, and reports the result of an action.
-pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: &Query, notice: Markup) -> PageResult {
+pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: &Query, notice: Html) -> PageResult {
     let (broker, caller) = (state.broker()?, visitor.caller);
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
         return queue_not_found(state, visitor, name).await;
@@ -134,7 +134,7 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
         .await
 }
 
-fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Markup {
+fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Html {
     let figure = |value: fn(&QueueSummary) -> i64, show: fn(i64) -> String| known(figures.map(value), show);
     let per_second = |per_second: f64| format!("{}/s", rate(per_second));
     html! {
@@ -153,7 +153,7 @@ fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Marku
 }
 
 /// Says why messages of these groups wait as designed.
-pub fn wait_notes(groups: &[&GroupTotals], names_groups: bool) -> Markup {
+pub fn wait_notes(groups: &[&GroupTotals], names_groups: bool) -> Html {
     let waits = |group: &&&GroupTotals| {
         group.full_partitions + group.paused_partitions + group.waiting_jobs > 0 || group.higher_queue.is_some()
     };
@@ -185,7 +185,7 @@ pub fn wait_notes(groups: &[&GroupTotals], names_groups: bool) -> Markup {
 }
 
 /// Describes where a consumer group starts in a partition for which it has no cursor yet.
-fn start_position(group: &GroupTotals) -> Markup {
+fn start_position(group: &GroupTotals) -> Html {
     match (group.mode.as_deref(), group.subscribed_at) {
         (Some("all"), _) => html! { "the oldest message" },
         (Some(_), Some(at)) => html! { (moment(at)) },
@@ -195,7 +195,7 @@ fn start_position(group: &GroupTotals) -> Markup {
 }
 
 /// Renders a table of consumer groups. `is_loaded` is false while the query for them is still running.
-pub fn group_table(groups: &[&GroupTotals], is_loaded: bool) -> Markup {
+pub fn group_table(groups: &[&GroupTotals], is_loaded: bool) -> Html {
     html! {
         table {
             thead { tr {
@@ -227,7 +227,7 @@ pub fn group_table(groups: &[&GroupTotals], is_loaded: bool) -> Markup {
     }
 }
 
-fn highlighted(state: Health, figure: &str) -> Markup {
+fn highlighted(state: Health, figure: &str) -> Html {
     match state {
         Health::Bad | Health::Warn => html! { b class=(state.into_str()) { (figure) } },
         _ => html! { (figure) },
@@ -243,7 +243,7 @@ pub async fn partition_table(
     text: &str,
     limit: i64,
     has_switches: bool,
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     let broker = state.broker()?;
     let places = broker.console().group_partitions(queue.id, group, text, limit).await?;
     let is_loaded = places.is_some();
@@ -299,7 +299,7 @@ pub async fn partition_table(
     })
 }
 
-fn lease_cell(place: &GroupPosition) -> Markup {
+fn lease_cell(place: &GroupPosition) -> Html {
     let left = |until: DateTime<Utc>| (until - Utc::now()).as_seconds_f64().max(0.0);
     match (place.lease_id, place.lease_expires_at) {
         (Some(lease_id), Some(until)) => html! {

@@ -1,6 +1,6 @@
 //! The page `/console/queues`: a sortable list of all queues, with a filter by name.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::history::History;
@@ -24,7 +24,7 @@ const ORDERS: [(&str, &str, QueueOrder); 6] = [
 ];
 
 /// Renders a drop-down list of `(value, label)` options.
-pub fn choice(name: &str, label: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
+pub fn choice(name: &str, label: &str, chosen: &str, options: &[(&str, &str)]) -> Html {
     html! {
         select id={ "choice-" (name) } data-live name=(name) aria-label=(label) {
             @for (value, shown) in options { option value=(value) selected[*value == chosen] { (shown) } }
@@ -42,7 +42,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
 }
 
 /// Renders the list of queues. `notice` is shown at the top, and reports the result of an action.
-pub async fn queues_page(state: &AppState, visitor: &Visitor, query: &Query, notice: Markup) -> PageResult {
+pub async fn queues_page(state: &AppState, visitor: &Visitor, query: &Query, notice: Html) -> PageResult {
     let (text, from) = (query.name("text")?.unwrap_or_default(), page_offset(query));
     let chosen = query.text("order").unwrap_or_default();
     let order = ORDERS.iter().find(|(name, ..)| *name == chosen).map(|(.., order)| *order).unwrap_or_default();

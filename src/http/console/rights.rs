@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::http::access::{AccessRule, Scope};
 use crate::http::authentication::RequestIdentity;
@@ -52,7 +52,7 @@ impl Rights {
     }
 
     /// Calls `shown` to render a payload or other application data, or renders a notice if the user may not see it.
-    pub fn payload(&self, shown: impl FnOnce() -> Markup) -> Markup {
+    pub fn payload(&self, shown: impl FnOnce() -> Html) -> Html {
         if self.sees_payloads {
             shown()
         } else {
@@ -61,7 +61,7 @@ impl Rights {
     }
 
     /// Renders the visitor's name, roles and tenant, and the sign-out button.
-    pub fn badge(&self) -> Markup {
+    pub fn badge(&self) -> Html {
         let (Some(token), tenant) = (&self.asker.token, self.asker.tenant) else { return html! {} };
         html! {
             form.who method="post" action="../auth/logout" data-leaves {

@@ -1,6 +1,6 @@
 //! `GET /console/streams`: the stream queries with their lag and the size of their state.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::forms::{outcome, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
@@ -47,7 +47,7 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     Page { is_static: true, ..page }.show(&state, &visitor).await.map(nothing_done)
 }
 
-async fn list(state: &AppState, visitor: &Visitor, from: &str, notice: Option<Markup>) -> PageResult {
+async fn list(state: &AppState, visitor: &Visitor, from: &str, notice: Option<Html>) -> PageResult {
     let may_delete = visitor.rights.may("delete-query");
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let (queries, groups) = tokio::try_join!(console.stream_queries(tenant, from), console.groups(tenant))?;
@@ -76,7 +76,7 @@ async fn list(state: &AppState, visitor: &Visitor, from: &str, notice: Option<Ma
     Page { address, ..Page::new(Tab::Streams, "Stream queries", body) }.show(state, visitor).await
 }
 
-fn row(query: &QuerySummary, groups: Option<&Groups>, may_delete: bool) -> Markup {
+fn row(query: &QuerySummary, groups: Option<&Groups>, may_delete: bool) -> Html {
     let (source, name) = (&query.source_queue, &query.consumer_group);
     let group = groups.and_then(|groups| groups.of(source).iter().find(|group| group.group == *name));
     html! {

@@ -1,6 +1,6 @@
 //! The controls that pause a queue, one of its consumer groups or one partition, and turn message history on or off.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::Visitor;
 use super::text::{counted, curl, duration, escaped, moment};
@@ -12,7 +12,7 @@ const HISTORY_SECONDS: i32 = 604_800;
 
 /// Renders the buttons that pause or resume a queue and turn its message history on or off. `groups` is the number of
 /// the queue's consumer groups, if it is known.
-pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Markup {
+pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Html {
     if !visitor.rights.may("switch-queue") {
         return html! {};
     }
@@ -58,7 +58,7 @@ pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Markup {
 }
 
 /// Renders the button that pauses or resumes one consumer group.
-pub fn of_group(queue: &str, group: &str, is_paused: bool, visitor: &Visitor) -> Markup {
+pub fn of_group(queue: &str, group: &str, is_paused: bool, visitor: &Visitor) -> Html {
     if !visitor.rights.may("switch-group") {
         return html! {};
     }
@@ -81,7 +81,7 @@ pub fn of_group(queue: &str, group: &str, is_paused: bool, visitor: &Visitor) ->
 }
 
 /// Renders the hidden form that the buttons of [`of_partition`] submit. `text` is the filter of their table.
-pub fn of_partitions(queue: &str, group: &str, text: &str) -> Markup {
+pub fn of_partitions(queue: &str, group: &str, text: &str) -> Html {
     html! {
         form #pauses hidden method="post" action="switch-partition" {
             @for (key, value) in [("queue", queue), ("name", group), ("text", text)] { input type="hidden" name=(key) value=(value); }
@@ -90,7 +90,7 @@ pub fn of_partitions(queue: &str, group: &str, text: &str) -> Markup {
 }
 
 /// Renders the buttons that pause or resume a group in one partition. A timed pause can also be made indefinite.
-pub fn of_partition(place: &GroupPosition) -> Markup {
+pub fn of_partition(place: &GroupPosition) -> Html {
     let button = |act: &str, verb: &str| {
         html! { button.plain form="pauses" name=(act) value=(place.name) aria-label={ (verb) " partition " (place.name) } { (verb) } }
     };

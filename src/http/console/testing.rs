@@ -2,7 +2,7 @@
 
 mod consumer;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::value::RawValue;
 
 use super::forms::{Control, Errors, invalid, outcome, required, submitted, typed_name};
@@ -42,7 +42,7 @@ struct View<'a> {
     /// The submitted form, so that it can be corrected or sent again.
     draft: Option<&'a Query>,
     errors: Errors,
-    notice: Markup,
+    notice: Html,
 }
 
 pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
@@ -139,7 +139,7 @@ impl View<'_> {
         self.received.iter().flat_map(Received::parameters).chain([("name", self.queue)]).collect()
     }
 
-    fn hidden_fields(&self) -> Markup {
+    fn hidden_fields(&self) -> Html {
         html! { @for (name, value) in self.selection() { input type="hidden" name=(name) value=(value); } }
     }
 
@@ -166,7 +166,7 @@ impl View<'_> {
     }
 
     /// Renders the form that sends a test message. `groups` names the real consumer groups that would receive it.
-    fn sender(&self, groups: &[&str]) -> Markup {
+    fn sender(&self, groups: &[&str]) -> Html {
         let field = |name: &str, label: &str, control: Control, example: &str, about: &str| {
             let value = self.draft.map_or(example, |draft| draft.text(name).unwrap_or_default());
             self.errors.field(name, &html! { (label) }, control, value, about)

@@ -1,7 +1,7 @@
 //! Formats numbers, times, URLs and shell commands for the console. An unknown value is shown as a dash, never as zero.
 
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::http::authentication::tenants::TENANT_HEADER;
@@ -87,18 +87,18 @@ pub fn rate(per_second: f64) -> String {
 }
 
 /// The dash that stands for an unknown value.
-pub fn unknown() -> Markup {
+pub fn unknown() -> Html {
     html! { span.none title="No data available" { "–" } }
 }
 
 /// Formats a value with `show`, or renders a dash if the value is unknown.
-pub fn known<T>(value: Option<T>, show: impl FnOnce(T) -> String) -> Markup {
+pub fn known<T>(value: Option<T>, show: impl FnOnce(T) -> String) -> Html {
     value.map_or_else(unknown, |value| html! { (show(value)) })
 }
 
 /// Renders a time in UTC, which `console.js` converts to the browser's time zone. `shape` selects the format: `minute`,
 /// `second`, `day` or `exact`.
-pub fn time(at: DateTime<Utc>, shape: &str) -> Markup {
+pub fn time(at: DateTime<Utc>, shape: &str) -> Html {
     let text = match shape {
         "exact" => at.format("%-d %b, %H:%M:%S%.3f UTC"),
         "day" => at.format("%-d %b, %H:%M UTC"),
@@ -109,7 +109,7 @@ pub fn time(at: DateTime<Utc>, shape: &str) -> Markup {
 }
 
 /// Renders a time of day, and adds the date if the time is 12 hours or more in the past.
-pub fn moment(at: DateTime<Utc>) -> Markup {
+pub fn moment(at: DateTime<Utc>) -> Html {
     time(at, if seconds_since(at) < 43_200.0 { "minute" } else { "day" })
 }
 
@@ -129,7 +129,7 @@ pub fn link(page: &str, selected: &[(&str, &str)]) -> String {
 }
 
 /// Renders the icon of a state, with a label for screen readers.
-pub fn mark(state: State, label: &str) -> Markup {
+pub fn mark(state: State, label: &str) -> Html {
     html! { span class={ "state bare " (state.into_str()) } { span.said { (label) } } }
 }
 
@@ -143,12 +143,12 @@ pub struct Endpoint {
 
 /// Renders the curl command for an API request. `path` has no leading slash. In the browser, `console.js` replaces
 /// the host with the URL at which the user reached the broker.
-pub fn curl(id: &str, endpoint: &Endpoint, method: &str, path: &str, body: Option<&str>) -> Markup {
+pub fn curl(id: &str, endpoint: &Endpoint, method: &str, path: &str, body: Option<&str>) -> Html {
     shell("Equivalent curl command", id, endpoint, method, path, body)
 }
 
 /// Like [`curl`], with a custom caption. Names in `path` must be [`escaped`], and `body` must be JSON.
-pub fn shell(caption: &str, id: &str, endpoint: &Endpoint, method: &str, path: &str, body: Option<&str>) -> Markup {
+pub fn shell(caption: &str, id: &str, endpoint: &Endpoint, method: &str, path: &str, body: Option<&str>) -> Html {
     let method = if method == "GET" { String::new() } else { format!("-X {method} ") };
     // curl normalizes `.` and `..` in a URL unless it gets `--path-as-is`. A request for a partition named `..` would
     // then address the whole queue.
@@ -179,12 +179,12 @@ fn json_for_shell(json: &str) -> String {
 }
 
 /// Renders the input for a page's `text` parameter, with a hint at its keyboard shortcut.
-pub fn search_box(text: &str, label: &str) -> Markup {
+pub fn search_box(text: &str, label: &str) -> Html {
     html! { input type="search" name="text" value=(text) placeholder=(label) aria-label=(label); kbd { "/" } }
 }
 
 /// The second line of a listed message that is a replay, with the id that its producer gave.
-pub fn replay_of(original: Option<&str>) -> Markup {
+pub fn replay_of(original: Option<&str>) -> Html {
     html! { @if let Some(id) = original { span.cut title=(id) { span.dim { "Replay of " } (id) } } }
 }
 

@@ -1,7 +1,7 @@
 //! The time-series charts on the overview, queue and consumer group pages, and the selector for their time range.
 
 use chrono::TimeDelta;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::{PageResult, Visitor};
 use super::graph::{Axis, Series, chart, fitted_start};
@@ -56,7 +56,7 @@ impl Trend {
     }
 
     /// Renders the heading above the charts, and the time range selector, which submits the form `#selection`.
-    fn heading(&self) -> Markup {
+    fn heading(&self) -> Html {
         html! {
             div.bar {
                 h2 { "Activity" }
@@ -75,7 +75,7 @@ impl Trend {
     }
 
     /// Charts push and ack rates in messages per second, or per minute if every value is below one per second.
-    fn rates(&self, id: &str, title: &str) -> Markup {
+    fn rates(&self, id: &str, title: &str) -> Html {
         let mut series =
             [self.series("pushed", |point| point.pushed), self.series("acknowledged", |point| point.acked)];
         let is_slow = series.iter().flat_map(|one| one.values.iter().flatten()).all(|per_minute| *per_minute < 60.0);
@@ -86,7 +86,7 @@ impl Trend {
     }
 
     /// Renders the traffic and delivery latency charts for the whole installation.
-    pub fn totals(&self) -> Markup {
+    pub fn totals(&self) -> Html {
         let waits = [self.series("all queues", |point| point.wait_ms)];
         html! {
             section {
@@ -100,7 +100,7 @@ impl Trend {
     }
 
     /// Renders the charts of message rate, lag and failed acks for a queue or consumer group.
-    pub fn charts(&self) -> Markup {
+    pub fn charts(&self) -> Html {
         let mut lag = vec![self.series("pending", |point| point.lag)];
         // Lag per consumer group is not recorded for very large queues, so plot the queue's backlog as an upper bound.
         if self.points.iter().any(|point| point.lag.is_none() && point.backlog.is_some()) {

@@ -106,7 +106,7 @@ fn operation_id(route: &Route) -> String {
 }
 
 fn parameters(route: &Route, schemas: &mut Components) -> Vec<Value> {
-    let segments = route.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+    let segments = route.path.split('/').filter_map(|segment| segment.strip_circumfix('{', '}'));
     let in_path = segments.map(|name| name.trim_start_matches('*')).map(|name| {
         json!({"name": name, "in": "path", "required": true, "description": path_parameter(route.path, name),
                "schema": {"type": "string", "minLength": 1}})

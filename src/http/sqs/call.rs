@@ -36,7 +36,7 @@ pub struct SqsQueue {
 }
 
 pub fn is_queue_name(name: &str) -> bool {
-    name.len() <= 80 && is_identifier(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name))
+    name.len() <= 80 && is_identifier(name.trim_suffix(FIFO_SUFFIX))
 }
 
 pub fn arn(state: &AppState, name: &str) -> String {

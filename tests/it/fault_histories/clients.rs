@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chrono::Utc;
 use futures_util::future::{join, join_all};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use reqwest::Method;
 use serde_json::{Value, json};

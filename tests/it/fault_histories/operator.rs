@@ -1,6 +1,6 @@
 //! The operator of a history, which seeks, deletes, reconfigures, switches maintenance mode and queries backlogs.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use reqwest::Method;
 use serde_json::{Value, json};

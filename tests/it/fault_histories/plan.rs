@@ -3,7 +3,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// What clients do besides pushing, popping and acknowledging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,7 +175,7 @@ impl Plan {
     pub fn drawn(seed: u64) -> Plan {
         let mut rng = StdRng::seed_from_u64(seed);
         let (operations, faults) = (rng.random_range(0..3), rng.random_range(0..4));
-        let mut faults: Vec<Fault> = FAULTS.choose_multiple(&mut rng, faults).copied().collect();
+        let mut faults: Vec<Fault> = FAULTS.sample(&mut rng, faults).copied().collect();
         if Place::of(seed) == Place::Crashing && rng.random_bool(0.7) {
             faults.push(Fault::CrashServer);
         }
@@ -183,7 +183,7 @@ impl Plan {
             faults.truncate(1);
             faults.insert(0, Fault::KillBroker);
         }
-        let mut operations: Vec<Operation> = OPERATIONS.choose_multiple(&mut rng, operations).copied().collect();
+        let mut operations: Vec<Operation> = OPERATIONS.sample(&mut rng, operations).copied().collect();
         if let Ok(wanted) = std::env::var("REGENT_IT_EVENTS") {
             let is_wanted = |name: String| wanted.split(',').any(|word| word == name);
             let crash = (Place::of(seed) == Place::Crashing).then_some(Fault::CrashServer);

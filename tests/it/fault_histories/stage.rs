@@ -3,7 +3,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::plan::{Fault, Place, Plan, has_guarded_writes};

@@ -101,7 +101,7 @@ impl Server {
     /// The server's log so far.
     pub fn log(&self) -> String {
         let bytes = self.log.as_ref().map(std::fs::read).expect("a server of its own").unwrap();
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     }
 
     /// A streaming standby of this server, with the same configuration.

@@ -136,7 +136,7 @@ async fn the_openapi_document_is_what_the_router_serves() {
             assert!(is_served(&broker, &method, path).await, "{method} {path} is documented and not served");
             let summary = operation["summary"].as_str().unwrap();
             assert!(!summary.is_empty(), "{method} {path}");
-            let named: Vec<&str> = path.split('/').filter_map(|s| s.strip_prefix('{')?.strip_suffix('}')).collect();
+            let named: Vec<&str> = path.split('/').filter_map(|s| s.strip_circumfix('{', '}')).collect();
             let parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
             let declared: Vec<&str> = parameters
                 .iter()

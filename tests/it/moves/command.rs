@@ -42,7 +42,7 @@ impl Operator {
     /// Runs `regent move` from one cell to another. It must exit with this code and print these words. Returns all it printed.
     async fn run(&self, [from, to]: [&str; 2], flags: &str, code: i32, words: &str) -> String {
         let output = self.command([from, to], flags).output().await.unwrap();
-        let printed = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+        let printed = String::from_utf8_lossy_owned([output.stderr, output.stdout].concat());
         assert!(output.status.code() == Some(code) && printed.contains(words), "{from} to {to} {flags}: {printed}");
         printed
     }

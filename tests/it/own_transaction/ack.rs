@@ -2,7 +2,7 @@
 
 use futures_util::future::{join, join_all};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use sqlx::Connection;
 

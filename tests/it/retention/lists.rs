@@ -1,7 +1,7 @@
 //! The lists by which retention finds its work: complete at any moment, and not more than needed in the end.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::{history, pass, segments, starts_at, swept};

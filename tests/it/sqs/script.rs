@@ -255,7 +255,7 @@ impl Script<'_> {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
         command.args(arguments).env("REGENT_URL", self.broker.address.to_string()).current_dir(self.folder.path());
         let output = command.output().await.unwrap();
-        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let printed = String::from_utf8_lossy_owned([output.stdout, output.stderr].concat());
         if output.status.success() {
             Ok(json!(printed))
         } else {

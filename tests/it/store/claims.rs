@@ -42,7 +42,7 @@ async fn a_claim_that_names_a_cursor_twice_leases_nothing() {
     let once = Claim { candidates: candidates[..1].to_vec(), ..twice };
     for requests in [vec![&twice], vec![&once, &once]] {
         let answer = store.claim(&requests, None).await;
-        assert!(matches!(answer, Err(StoreError::Refused { .. })), "{answer:?}");
+        std::assert_matches!(answer, Err(StoreError::Refused { .. }));
     }
     assert_eq!(broker.db.live_leases().await, 0);
     store.claim(&[&once], None).await.unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use regent::ids::{GroupId, PartitionId};
 use regent::store::Store;
 use regent::store::unordered::checks::{Checked, CheckedCursor, Purpose};

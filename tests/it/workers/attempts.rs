@@ -1,7 +1,7 @@
 //! `details=true` and `started`: each job's own attempts and failures.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::json;
 

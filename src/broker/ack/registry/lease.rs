@@ -36,7 +36,7 @@ impl Fingerprint {
     /// Computes the fingerprint of these hashes, ignoring duplicates.
     pub fn of(hashes: impl IntoIterator<Item = TransactionHash>) -> Fingerprint {
         let given = hashes.into_iter();
-        let mut hashes: SmallVec<[u128; 16]> = SmallVec::with_capacity(given.size_hint().1.unwrap_or_default());
+        let mut hashes: SmallVec<u128, 16> = SmallVec::with_capacity(given.size_hint().1.unwrap_or_default());
         hashes.extend(given.map(|hash| hash.0));
         hashes.sort_unstable();
         hashes.dedup();

@@ -237,7 +237,7 @@ impl<'a> GuardedAppend<'a> {
         let count = partitions.len();
         let (mut shifts, mut landed) = (Vec::with_capacity(count), Vec::with_capacity(count));
         let mut stored = NewSegments::with_capacity(count);
-        let mut stamps: SmallVec<[DateTime<Utc>; 1]> = SmallVec::with_capacity(count);
+        let mut stamps: SmallVec<DateTime<Utc>, 1> = SmallVec::with_capacity(count);
         for (partition, mut segments) in partitions.iter_mut().flatten().zip(segments) {
             let Some(clock) = commit.clock.filter(|_| commit.stored.binary_search(&partition.id()).is_ok()) else {
                 tails.distrust(&partition.locked().key);

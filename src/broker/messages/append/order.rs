@@ -19,7 +19,7 @@ use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{NewSegment, next_millisecond};
 
 /// The new segments of one partition. Most writes have one.
-pub(super) type NewSegments = SmallVec<[NewSegment; 1]>;
+pub(super) type NewSegments = SmallVec<NewSegment, 1>;
 
 /// The segments that one transaction adds to one partition.
 #[derive(Debug)]

@@ -91,7 +91,7 @@ async fn chunk(
 }
 
 fn part_bytes(body: &[u8]) -> ApiResult<Vec<u8>> {
-    let text = body.trim_ascii().strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
+    let text = body.trim_ascii().strip_circumfix(b"\"", b"\"");
     text.and_then(|text| STANDARD.decode(text).ok())
         .ok_or_else(|| ApiError::bad_body("expected a JSON string in base64"))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Selection;
 use crate::broker::admin::dead_letters::causes::Cause;
@@ -21,7 +21,7 @@ pub(super) async fn plan(
     visitor: &Visitor,
     selection: &Selection,
     picked: &[&Cause],
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     let total = selection.total(picked.iter().copied());
     if total == 0 {
         return Ok(
@@ -53,11 +53,11 @@ pub(super) async fn plan(
 }
 
 /// Names the partition to which the selection is limited, if any.
-pub(super) fn scope(selection: &Selection) -> Markup {
+pub(super) fn scope(selection: &Selection) -> Html {
     html! { @if let Some(partition) = &selection.choice.partition { " of partition " (partition) } }
 }
 
-fn for_failed(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Markup {
+fn for_failed(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Html {
     let missing: Vec<&str> = failed.difference(all).copied().collect();
     html! {
         "In queue " b { (queue) } ", each message will go only to the consumer group that failed to process it: " (group_names(failed.iter().copied())) "."
@@ -68,7 +68,7 @@ fn for_failed(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Mar
     }
 }
 
-fn for_all(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Markup {
+fn for_all(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Html {
     let others: Vec<&str> = all.difference(failed).copied().collect();
     let names = group_names(all.iter().copied());
     html! {
@@ -84,7 +84,7 @@ fn for_all(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Markup
 }
 
 /// The names of consumer groups, separated by commas.
-pub fn group_names<'a>(groups: impl ExactSizeIterator<Item = &'a str>) -> Markup {
+pub fn group_names<'a>(groups: impl ExactSizeIterator<Item = &'a str>) -> Html {
     let unnamed = groups.len().saturating_sub(NAMES_MAX);
     html! {
         @for (nth, group) in groups.take(NAMES_MAX).enumerate() { @if nth > 0 { ", " } (group_name(group)) }

@@ -1,7 +1,7 @@
 //! Renders one job of the Jobs page, with the actions that its state allows.
 
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::broker::jobs::search::{FoundJob, JobDetail};
 use crate::broker::problems::group_name;
@@ -13,7 +13,7 @@ use crate::ids::{DEFAULT_PARTITION, IdSpace, PartitionId, TIMER_GROUP};
 const PAYLOAD_CHARS: usize = 160;
 
 /// `view` is the address to which an action returns.
-pub(super) fn render(visitor: &Visitor, job: &FoundJob, view: &str, ids: IdSpace) -> Markup {
+pub(super) fn render(visitor: &Visitor, job: &FoundJob, view: &str, ids: IdSpace) -> Html {
     let (queue, rights) = (job.queue.as_str(), &visitor.rights);
     let message = |partition: PartitionId, offset: i64| {
         let (partition, offset) = (ids.partition(partition).to_string(), offset.to_string());
@@ -81,7 +81,7 @@ fn progress(detail: &JobDetail) -> String {
 }
 
 /// An action that destroys the job leads to its own page, which explains the loss first.
-fn actions(job: &FoundJob, address: &str) -> Markup {
+fn actions(job: &FoundJob, address: &str) -> Html {
     match &job.detail {
         JobDetail::Unfinished(held) => group_jobs::controls(&job.queue, held),
         JobDetail::Delayed(_) => html! { a.button href=(address) { "Cancel…" } },

@@ -1,6 +1,6 @@
 //! Pushing a copy of a stored message, with the same headers or with edited ones.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ pub async fn push_copy(state: AppState, visitor: Visitor, credential: Credential
         Ok(text) => outcome(Health::Ok, &html! { (text) }),
         Err(why) => outcome(Health::Bad, &html! { "The copy was not pushed: " (why) "." }),
     };
-    let shown = page(&state, &visitor, &selection, notice).await;
+    let shown = page(&state, &visitor, &selection, Some(notice)).await;
     if pushed.is_ok() { shown } else { shown.map(nothing_done) }
 }
 
@@ -76,7 +76,7 @@ async fn push(
 }
 
 /// Renders the form that pushes a copy of `message` to the same partition, and the equivalent curl command.
-pub(super) fn form(visitor: &Visitor, selection: &Selection, message: &ListedMessage, payload: &RawValue) -> Markup {
+pub(super) fn form(visitor: &Visitor, selection: &Selection, message: &ListedMessage, payload: &RawValue) -> Html {
     let stored = message.frame.iter().filter_map(|frame| frame.headers.as_deref()).flat_map(headers::entries);
     let headers: Value = stored.filter(|(name, _)| !headers::is_reserved(name)).collect();
     let has_headers = headers.as_object().is_some_and(|headers| !headers.is_empty());

@@ -1,6 +1,6 @@
 //! Shows the replays of a message that are unfinished or have failed again, and links to their own pages.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Selection;
 use crate::broker::catalog::queues::Queue;
@@ -69,7 +69,7 @@ impl<'a> Replays<'a> {
         self.open().next().map(|_| (Health::Warn, "replayed"))
     }
 
-    pub(super) fn sections(&self) -> Markup {
+    pub(super) fn sections(&self) -> Html {
         html! {
             @for (group, state, id) in self.open() {
                 @let (health, what) = match state {

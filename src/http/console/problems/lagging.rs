@@ -1,7 +1,7 @@
 //! Writes the text on the overview page that explains why a consumer group lags, based on its per-minute statistics.
 
 use chrono::{DateTime, TimeDelta, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::broker::console::trends::TrendPoint;
 use crate::http::console::cause::cause_text;
@@ -38,14 +38,14 @@ impl Span {
         })
     }
 
-    fn times(&self) -> Markup {
+    fn times(&self) -> Html {
         html! { "From " (moment(self.from)) " to " (moment(self.to)) ", " }
     }
 }
 
 /// Describes how many messages the consumer group received and acknowledged in the last minutes that have statistics.
 /// `minutes` is sorted oldest first, and `cause` is the error of the group's latest dead letter.
-pub(super) fn activity(minutes: &[TrendPoint], cause: Option<&String>) -> Markup {
+pub(super) fn activity(minutes: &[TrendPoint], cause: Option<&String>) -> Html {
     let mut latest: Vec<&TrendPoint> = Vec::new();
     for minute in minutes.iter().rev().filter(|minute| minute.acked.is_some()) {
         if latest.last().is_some_and(|later| later.at - minute.at > MINUTE) {

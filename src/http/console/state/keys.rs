@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{ROWS_MAX, content, filter, outcome, pages, required, summary_table};
 use crate::broker::concurrency::memory::Purpose;
@@ -45,7 +45,7 @@ fn name_in(query: &Query) -> ApiResult<KeyName> {
     Ok(KeyName { ns: required(query, "ns")?, key: required(query, "key")? })
 }
 
-fn expiry(row: &KeyRow) -> Markup {
+fn expiry(row: &KeyRow) -> Html {
     html! {
         @match row.expires_at {
             Some(at) => span title=(at.to_rfc3339()) { "in " (duration((at - chrono::Utc::now()).as_seconds_f64().max(0.0).ceil())) },
@@ -137,7 +137,7 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     page(&state, &visitor, &name, Some(notice)).await
 }
 
-async fn page(state: &AppState, visitor: &Visitor, name: &KeyName, notice: Option<Markup>) -> PageResult {
+async fn page(state: &AppState, visitor: &Visitor, name: &KeyName, notice: Option<Html>) -> PageResult {
     let KeyName { ns, key } = name;
     let held = state.memory.take(Purpose::Request, 16 * state.state_limits.keys.value_bytes_max).await?;
     let found = state.broker()?.keys().read(visitor.caller.tenant, &[Operation::Get(name.clone())]).await?;
@@ -158,7 +158,7 @@ async fn page(state: &AppState, visitor: &Visitor, name: &KeyName, notice: Optio
 
 /// Renders a key's value and the form that deletes it. The page does not refresh itself, so that the form deletes only
 /// the version that the user has seen.
-fn details(visitor: &Visitor, KeyName { ns, key }: &KeyName, row: &KeyRow) -> Markup {
+fn details(visitor: &Visitor, KeyName { ns, key }: &KeyName, row: &KeyRow) -> Html {
     let is_permit = ns == NAMESPACE;
     let (path, expect) =
         (format!("api/v1/kv/{}/{}", escaped(ns), escaped(key)), format!(r#"{{"expect":{}}}"#, row.version));

@@ -4,7 +4,7 @@
 pub mod keys;
 pub mod timers;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame::{PageResult, Visitor};
 use super::payload;
@@ -24,13 +24,13 @@ fn required(query: &Query, key: &str) -> ApiResult<String> {
 }
 
 /// A notice with a plain text, which reports the result of an action.
-fn outcome(state: State, text: &str) -> Markup {
+fn outcome(state: State, text: &str) -> Html {
     super::forms::outcome(state, &html! { (text) })
 }
 
 /// Renders the search box that filters keys or timers by prefix. `scope` is the name and value of a query parameter
 /// (the current namespace or queue) that is submitted along with the prefix.
-fn filter(label: &str, prefix: &str, scope: Option<(&str, &str)>) -> Markup {
+fn filter(label: &str, prefix: &str, scope: Option<(&str, &str)>) -> Html {
     html! {
         form.filters data-state {
             @if let Some((name, value)) = scope { input type="hidden" name=(name) value=(value); }
@@ -42,7 +42,7 @@ fn filter(label: &str, prefix: &str, scope: Option<(&str, &str)>) -> Markup {
 
 /// Renders the "First page" and "Next page" links of a list. `after` and `next` are the names at which the current and
 /// the next page start, and `selected` holds the query parameters to keep.
-fn pages(page: &str, selected: [(&str, &str); 2], after: &str, next: Option<&str>) -> Markup {
+fn pages(page: &str, selected: [(&str, &str); 2], after: &str, next: Option<&str>) -> Html {
     html! {
         @if !after.is_empty() { a href=(link(page, &selected)) { "First page" } " " }
         @if let Some(next) = next { a href=(link(page, &[selected[0], selected[1], ("after", next)])) { "Next page" } }
@@ -50,7 +50,7 @@ fn pages(page: &str, selected: [(&str, &str); 2], after: &str, next: Option<&str
 }
 
 /// Renders JSON as a tree, with the raw text in a collapsed section.
-fn content(visitor: &Visitor, json: &[u8]) -> Markup {
+fn content(visitor: &Visitor, json: &[u8]) -> Html {
     visitor.rights.payload(|| match payload::folded(json) {
         Some(tree) => html! { (tree) details { summary { "Raw JSON" } (payload::raw(json)) } },
         None => payload::raw(json),
@@ -58,7 +58,7 @@ fn content(visitor: &Visitor, json: &[u8]) -> Markup {
 }
 
 /// Renders the list of namespaces that have keys, or of queues that have timers.
-async fn summary_table(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query) -> PageResult<Markup> {
+async fn summary_table(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query) -> PageResult<Html> {
     let (prefix, from) = (query.name("prefix")?.unwrap_or_default(), query.name("after")?.unwrap_or_default());
     let found = state.broker()?.console().tallies(of, visitor.caller.tenant, from.max(prefix)).await?;
     let tallies: Vec<_> =

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{ROWS_MAX, content, filter, outcome, pages, required, summary_table};
 use crate::broker::admin::maintenance::Mode;
@@ -39,7 +39,7 @@ const LATE_SECONDS: f64 = 30.0;
 const SHOWN_BYTES_MAX: usize = 256 << 10;
 
 /// Renders the time until a timer is due, or for how long it has been overdue.
-pub(super) fn due(at: DateTime<Utc>, now: DateTime<Utc>) -> Markup {
+pub(super) fn due(at: DateTime<Utc>, now: DateTime<Utc>) -> Html {
     let seconds = (at - now).as_seconds_f64().ceil();
     html! {
         span title=(at.to_rfc3339()) {
@@ -59,7 +59,7 @@ fn repeat(timer: &TimerRow) -> String {
     repeat.map_or_else(|| "once".to_owned(), |repeat| repeat.to_string())
 }
 
-fn pauses(state: &AppState) -> Markup {
+fn pauses(state: &AppState) -> Html {
     html! {
         div #pauses data-live {
             @if state.is_on(Mode::TimersFire) { p.note { span.state.warn { "An operator has paused timer delivery. Timers that are due will fire when it is resumed." } } }
@@ -175,7 +175,7 @@ pub async fn cancel(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     page(&name, notice).show(&state, &visitor).await
 }
 
-fn page(TimerName { queue, key }: &TimerName, body: Markup) -> Page {
+fn page(TimerName { queue, key }: &TimerName, body: Html) -> Page {
     let head = html! { h1 { a href=(link("timers", &[("queue", queue)])) { (queue) } span.dim { " / " } (key) } };
     Page::new(Tab::Timers, key, body).with_heading(head)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{TimeDelta, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::View;
 use crate::broker::Broker;
@@ -181,7 +181,7 @@ async fn describe_ack(
     received: &Received,
     status: AckStatus,
     result: Result<Acked, AckError>,
-) -> BrokerResult<(Health, Markup)> {
+) -> BrokerResult<(Health, Html)> {
     Ok(match result {
         Ok(Acked::Done { dlq: true }) => (
             Health::Bad,
@@ -214,7 +214,7 @@ pub(super) async fn panel(
     visitor: &Visitor,
     view: &View<'_>,
     standing: Standing,
-) -> PageResult<(Markup, Option<Held>)> {
+) -> PageResult<(Html, Option<Held>)> {
     let detail = match &view.received {
         Some(received) => received.find(state.broker()?, visitor.caller.tenant).await?,
         None => None,

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use model::{Key, Step, operation, version_in};
 use porcupine_rs::{CheckResult, Operation, check_operations_timeout};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -163,7 +163,7 @@ pub(super) fn is_small(table: &str) -> bool {
 
 /// Whether the condition of a range scan has the same lower and upper bound (`store/row_addresses.rs`).
 fn is_one_address(condition: &str) -> bool {
-    let bounds = condition.strip_prefix("((ctid >= ").and_then(|rest| rest.strip_suffix("))"));
+    let bounds = condition.strip_circumfix("((ctid >= ", "))");
     bounds.and_then(|bounds| bounds.split_once(") AND (ctid <= ")).is_some_and(|(lower, upper)| lower == upper)
 }
 

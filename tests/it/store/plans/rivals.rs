@@ -30,7 +30,7 @@ enum Comparison {
 fn bare(expression: &str) -> &str {
     let text = expression.trim();
     let text = text.strip_suffix("::text").filter(|rest| rest.ends_with(')')).unwrap_or(text);
-    match text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
+    match text.strip_circumfix('(', ')') {
         Some(inner) if depths(inner).all(|(_, depth)| depth >= 0) => bare(inner),
         _ => text,
     }

@@ -151,7 +151,7 @@ async fn check_part(part: usize) {
     let version = version.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok()).unwrap();
     let mut failures = Vec::new();
     for line in parts[part].lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        match line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
+        match line.strip_circumfix('[', ']') {
             Some(change) => match change.split_once('=') {
                 Some((setting, value)) => stand.set(setting, value).await,
                 None => stand.set("ssl_cert_file", &stand.file(format!("{change}.crt"))).await,
