@@ -23,8 +23,10 @@ use crate::store::messages::segments::AppendTxOptions;
 impl TimerFire {
     /// Counts a failed attempt for each timer, and then postpones or dead-letters it.
     pub(super) async fn record_failures(&self, failures: Vec<Failure<'_>>) -> StoreResult<()> {
-        let is_last =
-            |failure: &Failure<'_>| failure.target.timer().attempts + 1 >= i32::from(self.config.attempts_max);
+        // A dead letter would end a timer whose next time is unknown, so that timer has no last attempt.
+        let is_last = |Failure { target, .. }: &Failure<'_>| {
+            target.firing.schedule_error.is_none() && target.timer().attempts + 1 >= i32::from(self.config.attempts_max)
+        };
         let (exhausted, mut retried): (Vec<_>, Vec<_>) = failures.into_iter().partition(is_last);
         match self.dead_letter(&exhausted).await {
             Ok(()) => {}

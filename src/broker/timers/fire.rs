@@ -331,6 +331,9 @@ impl TimerFire {
 
     /// Encrypts the payload if encryption was enabled on the queue after the timer was scheduled.
     fn prepare<'a>(&self, target: &'a Target<'a>) -> Result<Ready<'a>, String> {
+        if let Some(error) = &target.firing.schedule_error {
+            return Err(format!("the stored schedule cannot be read, so schedule the timer again: {error}"));
+        }
         let (message, open) = (&target.timer().message, target.firing.payload.as_ref().map_err(String::clone)?);
         let seals = target.queue.options.encryption_enabled && !message.is_encrypted;
         let sealed = self.encryption.seal_if(seals, target.queue.qualified_name(), open)?;

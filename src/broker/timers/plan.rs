@@ -29,6 +29,8 @@ pub(super) struct Firing<'a> {
     pub(super) messages: Vec<Occurrence>,
     /// The next occurrence of a repeating timer after these messages.
     pub(super) next: Option<Occurrence>,
+    /// Why the stored schedule cannot be read. Such a timer is postponed, because firing it would delete it.
+    pub(super) schedule_error: Option<String>,
 }
 
 impl<'a> Firing<'a> {
@@ -70,8 +72,8 @@ pub(super) fn plan<'a>(due: &'a [Due], config: &TimersConfig) -> Vec<Firing<'a>>
         let payload = payload_of(&timer.message);
         let payload_bytes = payload.as_ref().map_or(0, Vec::len) + timer.message.header_bytes();
         bytes += payload_bytes;
-        let mut firing =
-            Firing { due: row, payload, messages: vec![(timer.message.message_id, timer.deliver_at)], next: None };
+        let messages = vec![(timer.message.message_id, timer.deliver_at)];
+        let mut firing = Firing { due: row, payload, messages, next: None, schedule_error: None };
         if let Some(text) = timer.message.repeat.as_deref()
             && let Some(repeat) = Repeat::parse(text)
         {
@@ -90,6 +92,9 @@ pub(super) fn plan<'a>(due: &'a [Due], config: &TimersConfig) -> Vec<Firing<'a>>
                 firing.next = follow(missed.1);
                 bytes += payload_bytes;
             }
+        }
+        if firing.next.is_none() {
+            firing.schedule_error = timer.message.repeat.as_deref().and_then(Repeat::stored_error);
         }
         firings.push(firing);
         if is_full(bytes) {

@@ -54,3 +54,40 @@ async fn one_that_makes_up_for_months_lets_others_have_their_turn() {
     eventually(PATIENCE, async || peek(&broker, "plain").await["found"] == false).await;
     broker.try_send(Method::DELETE, "/api/v1/timers/q/behind", None).await.unwrap().expect(200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreadable_schedule_keeps_its_timer_until_it_is_scheduled_again() {
+    let broker = TestBroker::start().await;
+    let keys = ["syntax", "zone", "field"];
+    let yearly = keys.map(|key| {
+        let mut timer = schedule(key, 600_000);
+        timer["repeat"] = json!({ "cron": "0 0 1 1 *" });
+        timer
+    });
+    call(&broker, &yearly).await;
+    // Any other failure would be the last one after so many attempts.
+    let damage = r#"UPDATE queen.timers SET attempts = 9, fire_at = now(), deliver_at = now(), repeat = CASE key
+        WHEN 'syntax' THEN '{"cron":"0 0 1 1 never"}' WHEN 'zone' THEN '{"cron":"0 0 1 1 *","timeZone":"Gone/Away"}'
+        ELSE '{"rule":"FREQ=YEARLY"}' END"#;
+    broker.db.execute(damage).await;
+    for key in keys {
+        eventually(PATIENCE, async || peek(&broker, key).await["attempts"] != 9).await;
+        let timer = peek(&broker, key).await;
+        let error = timer["lastError"].as_str().unwrap_or_default();
+        assert!(error.starts_with("the stored schedule cannot be read"), "{key}: {timer}");
+    }
+    assert_eq!(broker.db.last_offset("q", "Default").await, None);
+
+    call(
+        &broker,
+        &yearly.map(|mut timer| {
+            timer["delayMs"] = json!(0);
+            timer
+        }),
+    )
+    .await;
+    eventually(PATIENCE, async || broker.db.last_offset("q", "Default").await == Some(2)).await;
+    for key in keys {
+        assert_eq!(peek(&broker, key).await["attempts"], 0, "{key}");
+    }
+}
