@@ -200,13 +200,13 @@ impl Drop for Broker {
         }
         let is_fault_free = self.is_edited.as_ref().is_some_and(|is_edited| !is_edited.load(Ordering::Relaxed));
         let ending = async {
-            let fallbacks = if is_fault_free { self.count_fallbacks().await } else { None };
+            let fallbacks = if is_fault_free { self.count_fallbacks().await } else { Ok(0) };
             stop(self.take_app().unwrap()).await;
             fallbacks
         };
         let fallbacks = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(ending));
         panics::expect_none();
-        assert_eq!(fallbacks.unwrap_or(0), 0, "only a scan found these partitions; see `Database::note_edit`");
+        assert_eq!(fallbacks, Ok(0), "the partitions that only a scan found; see `Database::note_edit`");
     }
 }
 

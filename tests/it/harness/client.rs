@@ -160,21 +160,21 @@ impl Client {
         self.post(target, body.to_string()).await
     }
 
-    /// The sum of all series of a metric. Brokers that run inside the test process share their metrics.
+    /// The sum of all series of a metric, of which there must be one. Brokers that run inside the test process share their metrics.
     pub async fn metric(&self, name: &str) -> f64 {
         let text = self.get("/metrics/prometheus").await.expect(200).text;
         let of_family = |line: &&str| line.starts_with(&format!("{name} ")) || line.starts_with(&format!("{name}{{"));
-        text.lines().filter(of_family).filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        let value = |line: &str| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap();
+        let sum = text.lines().filter(of_family).map(value).reduce(|sum, value| sum + value);
+        sum.unwrap_or_else(|| panic!("the broker has no series {name}"))
     }
 
-    /// Waits until the broker has compared its clock with the database's again. Older brokers have no task for that.
+    /// Waits until the broker has compared its clock with the database's again.
     pub async fn wait_for_clock_offset(&self, limit: Duration) {
-        if self.metric(r#"regent_loop_running{loop="spool_clock"}"#).await > 0.0 {
-            let passes = async || self.metric(r#"regent_loop_passes_total{loop="spool_clock",result="done"}"#).await;
-            // The first pass may have begun before this call.
-            let expected = passes().await + 2.0;
-            super::eventually(limit, async || passes().await >= expected).await;
-        }
+        let passes = async || self.metric(r#"regent_loop_passes_total{loop="spool_clock",result="done"}"#).await;
+        // The first pass may have begun before this call.
+        let expected = passes().await + 2.0;
+        super::eventually(limit, async || passes().await >= expected).await;
     }
 
     pub async fn is_healthy(&self) -> bool {

@@ -42,16 +42,16 @@ impl Broker {
         self.ready().recheck_deadlines();
     }
 
-    /// Scans all queues, and returns how many partitions with deliverable messages only a scan has ever found. Returns
-    /// `None` if a scan fails, or if there are too many groups.
-    pub async fn count_fallbacks(&self) -> Option<u64> {
-        let groups = Some(self.ready().groups()).filter(|groups| groups.len() <= 100)?;
-        for group in groups.iter().filter(|group| group.is_scanned()) {
-            tokio::time::timeout(PATIENCE, self.ready().rescan(group)).await.ok()?.ok()?;
+    /// Scans the queues of up to 100 groups, and returns how many partitions with deliverable messages only a scan has
+    /// ever found.
+    pub async fn count_fallbacks(&self) -> Result<u64, String> {
+        for group in self.ready().groups().iter().filter(|group| group.is_scanned()).take(100) {
+            let scanned = tokio::time::timeout(PATIENCE, self.ready().rescan(group)).await;
+            scanned.map_err(|_| "a scan timed out")?.map_err(|error| format!("a scan failed: {error}"))?;
         }
         // A dropped group gets no ticks, and so never decides.
         let counts = async || self.ready().groups().iter().map(|group| group.fallbacks()).sum();
-        Some(super::eventually_some(PATIENCE, counts).await)
+        Ok(super::eventually_some(PATIENCE, counts).await)
     }
 
     /// Waits until a long poll has found that its queue does not exist, and waits for its creation.

@@ -351,13 +351,13 @@ impl Deployment {
     }
 
     /// Waits until the brokers have recorded the current time, because they can measure a jump only if it lasts until
-    /// they read the clock. Older versions have no table for this.
+    /// they read the clock.
     async fn wait_for_clock_samples(&self) {
         let is_current = "SELECT seen_at BETWEEN $1::timestamptz AND now() FROM queen.clock";
         for TestCell { db, .. } in &self.cells {
             let start: String = sqlx::query_scalar("SELECT now()::text").fetch_one(&db.pool).await.unwrap();
-            let is_read =
-                async || sqlx::query_scalar(is_current).bind(&start).fetch_one(&db.pool).await.unwrap_or(true);
+            let read = async || sqlx::query_scalar(is_current).bind(&start).fetch_optional(&db.pool).await.unwrap();
+            let is_read = async || read().await == Some(true);
             eventually(3 * PATIENCE, is_read).await;
         }
     }

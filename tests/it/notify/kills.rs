@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
-use super::{BOUND, metric, park};
+use super::{BOUND, park};
 use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{
     Broker, BrokerProcess, Crew, Cut, Database, Load, Node, PATIENCE, Pop, Proxy, Road, comes_true, eventually, rounds,
@@ -101,7 +101,7 @@ async fn the_last_push_of_a_killed_broker_is_delivered_by_the_others() {
     let wire = Proxy::to(&db).await;
     let mut a = BrokerProcess::on(&wire.url).await;
     let b = Broker::start(&db.url, Road::Fused).await;
-    eventually(PATIENCE, async || metric(&a.client(), "regent_peers").await == 1.0).await;
+    eventually(PATIENCE, async || a.client().metric("regent_peers").await == 1.0).await;
     a.client().push_ids("q", "p", ["warm"]).await;
     eventually(PATIENCE, async || !b.pop(&Pop::queue("q").auto_ack()).await.is_empty()).await;
     let parked = [park(&b, Pop::queue("q").auto_ack()), park(&b, Pop::partition("r", "p").auto_ack())];
@@ -130,11 +130,11 @@ async fn a_broker_taken_for_dead_misses_nothing() {
     a_client.push_ids("q", "p", ["warm"]).await;
     eventually(PATIENCE, async || !b_client.pop(&Pop::queue("q").auto_ack()).await.is_empty()).await;
     let parked = park(&b_client, Pop::queue("q").auto_ack());
-    eventually(PATIENCE, async || metric(&b_client, "queen_parked_long_polls").await == 1.0).await;
+    eventually(PATIENCE, async || b_client.metric("queen_parked_long_polls").await == 1.0).await;
     b.signal(Signal::SIGSTOP);
     let alone = comes_true(PATIENCE, async || {
         db.execute("UPDATE queen.brokers SET last_seen = last_seen - interval '10 seconds'").await;
-        metric(&a_client, "regent_peers").await == 0.0
+        a_client.metric("regent_peers").await == 0.0
     })
     .await;
     assert!(alone, "the first believes that it is alone");

@@ -51,10 +51,3 @@ fn park(client: &Client, pop: Pop) -> JoinHandle<(Popped, Instant)> {
         (popped, Instant::now())
     })
 }
-
-/// A metric of the process without labels.
-async fn metric(client: &Client, name: &str) -> f64 {
-    let text = client.get("/metrics/prometheus").await.expect(200).text;
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.map_or(0.0, |value| value.parse().unwrap())
-}

@@ -11,7 +11,7 @@ use regent::ids::QueueId;
 use serde_json::json;
 use sqlx::Executor;
 
-use super::{BOUND, metric, pair, park};
+use super::{BOUND, pair, park};
 use crate::harness::{
     Broker, PATIENCE, Pop, Road, TestBroker, comes_true, eventually, eventually_some, let_time_pass, numbered,
 };
@@ -23,7 +23,7 @@ async fn what_a_lost_notification_said_is_found_within_seconds() {
     let (a, b, proxy) = pair().await;
     a.push_ids("ns.known", "p", ["old"]).await;
     b.pop(&Pop::queue("ns.known").partitions(0).auto_ack()).await;
-    let missed = metric(&b, "regent_peer_notifications_missed_total").await;
+    let missed = b.metric("regent_peer_notifications_missed_total").await;
     for (pop, queue, partition) in [
         (Pop::queue("ns.known"), "ns.known", "p"),
         (Pop::queue("ns.known"), "ns.known", "a new one"),
@@ -46,7 +46,7 @@ async fn what_a_lost_notification_said_is_found_within_seconds() {
         let late = answered.saturating_duration_since(pushed);
         assert!(late < Duration::from_secs(4), "{}: {late:?}", pop.target());
     }
-    assert!(metric(&b, "regent_peer_notifications_missed_total").await > missed);
+    assert!(b.metric("regent_peer_notifications_missed_total").await > missed);
 }
 
 /// A broker that hears nothing at all, not even itself, walks by itself until it can hear again, and then hears.

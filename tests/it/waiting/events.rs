@@ -252,9 +252,9 @@ async fn a_clock_that_is_set_forward_ends_the_waits() {
 async fn a_scan_counts_the_partitions_that_no_event_has_reported() {
     let broker = TestBroker::start().await;
     begin(&broker, "q", Wait::Lease, true).await;
-    assert_eq!(broker.count_fallbacks().await, Some(0));
+    assert_eq!(broker.count_fallbacks().await, Ok(0));
     broker.db.expire_leases().await;
-    assert_eq!(broker.count_fallbacks().await, Some(1));
+    assert_eq!(broker.count_fallbacks().await, Ok(1));
     assert!(broker.metric("regent_ready_fallback_wakeups_total{source=\"requested_scan\"}").await >= 1.0);
     assert_eq!(broker.pop(&pop("q")).await.ids(), ["first"]);
 }
