@@ -11,7 +11,7 @@ mod crossings;
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use rand::rngs::StdRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -277,7 +277,7 @@ impl Lane<'_> {
 }
 
 /// Generates the next step, which can refer to the batches popped so far.
-fn draw(rng: &mut StdRng, batches: &[Popped], fresh: &mut usize, is_calm: &mut bool) -> Step {
+fn draw(rng: &mut Xoshiro256PlusPlus, batches: &[Popped], fresh: &mut usize, is_calm: &mut bool) -> Step {
     let partition = PARTITIONS[rng.random_range(0..PARTITIONS.len())];
     let group = GROUPS[rng.random_range(0..GROUPS.len())];
     let full: Vec<usize> = (0..batches.len()).filter(|n| !batches[*n].is_empty()).collect();
@@ -342,7 +342,7 @@ fn draw(rng: &mut StdRng, batches: &[Popped], fresh: &mut usize, is_calm: &mut b
 }
 
 /// Generates ack items for one batch. Often they complete the whole batch, which qualifies for the fast path.
-fn items_of(rng: &mut StdRng, batches: &[Popped], batch: usize) -> Vec<Item> {
+fn items_of(rng: &mut Xoshiro256PlusPlus, batches: &[Popped], batch: usize) -> Vec<Item> {
     let count = batches[batch].messages.len();
     let lease = match rng.random_range(0..10) {
         0 => Lease::None,
@@ -369,7 +369,7 @@ fn items_of(rng: &mut StdRng, batches: &[Popped], batch: usize) -> Vec<Item> {
     items
 }
 
-fn draw_options(rng: &mut StdRng) -> Value {
+fn draw_options(rng: &mut Xoshiro256PlusPlus) -> Value {
     let window = if rng.random_bool(0.5) { 0 } else { 3600 };
     json!({ "retryLimit": rng.random_range(0..4), "dedupWindowSeconds": window, "deadLetterQueue": rng.random_bool(0.8),
         "dlqAfterMaxRetries": false, "retryDelay": if rng.random_bool(0.3) { 3_600_000 } else { 0 },
@@ -384,7 +384,7 @@ fn draw_options(rng: &mut StdRng) -> Value {
 #[derive(Clone)]
 struct Lockstep<'a> {
     seed: u64,
-    rng: StdRng,
+    rng: Xoshiro256PlusPlus,
     lanes: Vec<Lane<'a>>,
     fresh: usize,
     is_calm: bool,
@@ -397,7 +397,7 @@ struct Lockstep<'a> {
 
 impl<'a> Lockstep<'a> {
     async fn begin(seed: u64, brokers: Vec<(Road, &'a Client, &'a Database)>) -> Lockstep<'a> {
-        let mut rng = StdRng::seed_from_u64(seed);
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let lane = |(road, broker, db)| Lane {
             road,
             broker,
