@@ -69,14 +69,8 @@ pub struct AutopilotConfig {
     )]
     pub dwell_ms: u64,
 
-    /// Pops that send autopilot=true let the broker adjust how many partitions each pop reads. This is the minimum
-    /// number of pops between two adjustments for a consumer group
-    #[arg(
-        long = "pop-autopilot-dwell-pops",
-        env = "QUEEN_POP_AUTOPILOT_DWELL_POPS",
-        value_name = "N",
-        default_value_t = 16
-    )]
+    /// The minimum number of pops between two adjustments for a consumer group. Only tests change it.
+    #[arg(skip = 16_u32)]
     pub dwell_pops: u32,
 
     /// Pops that send autopilot=true let the broker adjust how many partitions each pop reads. The broker does this for

@@ -29,7 +29,6 @@ const ZERO_ALLOWED: &[&str] = &[
     "QUEEN_KV_WRITE_RATE",
     "QUEEN_POP_AUTOPILOT_BATCH",
     "REGENT_WATCHED_QUEUES_BUSIEST",
-    "QUEEN_RETENTION_DUE_CAP",
     "QUEEN_RETENTION_SAFETY_WALK_MS",
 ];
 
@@ -38,12 +37,9 @@ const ZERO_ALLOWED: &[&str] = &[
 const TIMES: &[&str] = &[
     "METRICS_FLUSH_MS",
     "QUEEN_KV_EXPIRE_EVERY_MS",
-    "QUEEN_KV_QUOTA_REFRESH_MS",
-    "QUEEN_KV_USAGE_EVERY_MS",
     "QUEEN_RETENTION_SAFETY_WALK_MS",
     "QUEEN_STMT_TIMEOUT_MS",
     "QUEEN_SWEEPER_MAX_SLEEP_MS",
-    "QUEEN_SWEEPER_TRANSIENT_BACKOFF_MS",
     "REGENT_POOL_CHECKOUT_TIMEOUT_MS",
     "RETAINED_BYTES_INTERVAL_MS",
     "RETENTION_INTERVAL",
@@ -58,7 +54,6 @@ enum Measure {
     /// A size. The field is the number of bytes in the setting's unit, such as 1,048,576 for MiB.
     Size(u64),
     Rate,
-    Percent,
     Count,
 }
 
@@ -71,13 +66,11 @@ impl Measure {
             "BYTES" => Measure::Size(size::BYTE),
             "MIB" => Measure::Size(size::MIB),
             "RATE" => Measure::Rate,
-            "PERCENT" => Measure::Percent,
             _ => Measure::Count,
         }
     }
 
     fn integer(self, text: &str) -> Result<i128, String> {
-        let text = if self == Measure::Percent { text.trim_end_matches(['%', ' ']) } else { text };
         let digits = text.replace('_', "");
         if let Some(number) = digits.parse().ok().or_else(|| input::typed_whole(&digits).map(i128::from)) {
             return Ok(number);
@@ -86,7 +79,7 @@ impl Measure {
             Measure::Time(unit) => duration::count(text, unit).map(i128::from).map_err(|error| error.to_string()),
             Measure::Size(unit) => size::count(text, unit).map(i128::from).map_err(|error| error.to_string()),
             Measure::Rate => rate::whole(text).map(i128::from).map_err(|error| error.to_string()),
-            Measure::Percent | Measure::Count => Err("expected a whole number".to_owned()),
+            Measure::Count => Err("expected a whole number".to_owned()),
         }
     }
 

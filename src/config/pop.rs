@@ -40,9 +40,8 @@ pub struct PopConfig {
     #[arg(long, env = "REGENT_LONG_POLLS_MAX", value_name = "N", default_value_t = 200_000)]
     pub long_polls_max: usize,
 
-    /// When a long poll has waited this many milliseconds, the broker frees the HTTP buffers of its connection to save
-    /// memory. The connection stays open and the poll continues
-    #[arg(long = "pop-rest-after-ms", env = "REGENT_POP_REST_AFTER_MS", value_name = "MS", default_value_t = 100)]
+    /// A long poll that has waited this long frees the HTTP buffers of its connection. Only tests change it.
+    #[arg(skip = 100_u64)]
     pub rest_after_ms: u64,
 
     /// Maximum number of parallel database queries that lease messages to consumers. One query serves many waiting

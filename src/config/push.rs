@@ -19,15 +19,6 @@ pub struct PushConfig {
     #[arg(long = "push-fusion-bytes-max", env = "REGENT_PUSH_FUSION_BYTES_MAX", value_name = "BYTES", default_value_t = 16 * 1024 * 1024)]
     pub fusion_bytes_max: usize,
 
-    /// Maximum number of concurrent pushes that the broker combines into one database commit
-    #[arg(
-        long = "push-fusion-queue-max",
-        env = "REGENT_PUSH_FUSION_QUEUE_MAX",
-        value_name = "N",
-        default_value_t = 1_024
-    )]
-    pub fusion_queue_max: usize,
-
     /// Use an optimistic fast path for pushes and pops: one short SQL statement that succeeds only if the partition is
     /// in the state that the broker expects. Otherwise the broker falls back to slower statements. This affects only
     /// speed, not results

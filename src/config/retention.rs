@@ -24,17 +24,6 @@ pub struct RetentionConfig {
     #[arg(long = "retention-parallelism", env = "RETENTION_PARALLELISM", value_name = "N", default_value_t = 1)]
     pub parallelism: u8,
 
-    /// Maximum number of partitions from which the broker deletes old messages in one cleanup run, oldest first. With
-    /// 0, the limit is 5 times the product of --retention-batch-size and --retention-parallelism [default: 0]
-    #[arg(
-        long = "retention-due-max",
-        env = "QUEEN_RETENTION_DUE_CAP",
-        value_name = "N",
-        default_value_t = 0,
-        hide_default_value = true
-    )]
-    pub due_max: u32,
-
     /// Interval between full scans for partitions that retention has lost track of, for example after a database
     /// restore, in milliseconds. The scan ensures that their old messages are deleted too. With 0, the scan runs once
     /// and is not repeated
@@ -76,10 +65,7 @@ impl RetentionConfig {
 
     /// The maximum number of partitions from which expired messages are deleted in one round.
     pub fn due_max(&self) -> u32 {
-        match self.due_max {
-            0 => self.batch_size.saturating_mul(u32::from(self.parallelism)).saturating_mul(5),
-            due_max => due_max,
-        }
+        self.batch_size.saturating_mul(u32::from(self.parallelism)).saturating_mul(5)
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {

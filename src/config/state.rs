@@ -68,11 +68,6 @@ pub struct KeysConfig {
     #[arg(long = "kv-read-bytes-max", id = "kv_read_bytes_max", env = "QUEEN_KV_MAX_READ_BYTES", value_name = "BYTES", default_value_t = 4 << 20)]
     pub read_bytes_max: usize,
 
-    /// Maximum number of PostgreSQL connections that can be busy reading the key-value store or timers at the same
-    /// time. These connections come from the main pool [default: a tenth of --pool-size, between 4 and 32]
-    #[arg(long = "kv-pool-size", id = "kv_pool_size", env = "QUEEN_KV_POOL_SIZE", value_name = "N")]
-    pub pool_size: Option<u32>,
-
     /// Interval between background deletions of expired keys, in milliseconds. An expired key is treated as absent even
     /// before it is deleted
     #[arg(
@@ -122,17 +117,6 @@ pub struct TimersConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub sweeper: bool,
 
-    /// How long the broker pauses after it has fired all timers that were due, in milliseconds. Timers that become due
-    /// during the pause are then fired together, in one database commit
-    #[arg(
-        long = "timers-pause-min-ms",
-        id = "timers_pause_min_ms",
-        env = "QUEEN_SWEEPER_MIN_SLEEP_MS",
-        value_name = "MS",
-        default_value_t = 5
-    )]
-    pub pause_min_ms: u32,
-
     /// Maximum interval between checks of the database for due timers, in milliseconds. If the broker that scheduled a
     /// timer has stopped, another broker finds the timer with this check, so it can fire late by up to this interval
     #[arg(
@@ -154,11 +138,6 @@ pub struct TimersConfig {
     )]
     pub fire_batch: u32,
 
-    /// The broker fires several due timers in one database commit. It stops adding timers to a commit when their
-    /// payloads total this many bytes
-    #[arg(long = "timers-fire-bytes-max", id = "timers_fire_bytes_max", env = "QUEEN_SWEEPER_MAX_FIRE_BYTES", value_name = "BYTES", default_value_t = 8 << 20)]
-    pub fire_bytes_max: u32,
-
     /// How many times the broker tries to push a timer's message to its queue when the timer fires. If every attempt
     /// fails, the message goes to the dead-letter queue
     #[arg(
@@ -170,37 +149,12 @@ pub struct TimersConfig {
     )]
     pub attempts_max: u16,
 
-    /// If a timer fires but its message cannot be pushed to the queue, the broker retries after this many milliseconds.
-    /// The delay doubles with each further failure
-    #[arg(
-        long = "timers-backoff-min-ms",
-        id = "timers_backoff_min_ms",
-        env = "QUEEN_SWEEPER_BACKOFF_MIN_MS",
-        value_name = "MS",
-        default_value_t = 1000
-    )]
+    /// The delay after the first failure to store a timer's message, which then doubles. Only tests change it.
+    #[arg(skip = 1000_u32)]
     pub backoff_min_ms: u32,
 
-    /// Maximum delay between attempts to push a timer's message to its queue when the push keeps failing, in
-    /// milliseconds
-    #[arg(
-        long = "timers-backoff-max-ms",
-        id = "timers_backoff_max_ms",
-        env = "QUEEN_SWEEPER_BACKOFF_MAX_MS",
-        value_name = "MS",
-        default_value_t = 60_000
-    )]
-    pub backoff_max_ms: u32,
-
-    /// If a temporary database error prevents timers from firing, the broker retries after this many milliseconds.
-    /// These retries do not count towards the limit on attempts (--timers-attempts-max)
-    #[arg(
-        long = "timers-transient-backoff-ms",
-        id = "timers_transient_backoff_ms",
-        env = "QUEEN_SWEEPER_TRANSIENT_BACKOFF_MS",
-        value_name = "MS",
-        default_value_t = 1000
-    )]
+    /// The delay after a temporary database error, which counts as no attempt. Only tests change it.
+    #[arg(skip = 1000_u32)]
     pub transient_backoff_ms: u32,
 }
 
@@ -260,50 +214,6 @@ pub struct QuotasConfig {
         default_value_t = 10_000
     )]
     pub tenants_max: usize,
-
-    /// How long this broker caches a tenant's quota for keys and timers, in milliseconds. A quota changed through
-    /// another broker takes effect here within this time
-    #[arg(
-        long = "kv-quota-refresh-ms",
-        id = "kv_quota_refresh_ms",
-        env = "QUEEN_KV_QUOTA_REFRESH_MS",
-        value_name = "MS",
-        default_value_t = 30_000
-    )]
-    pub refresh_ms: u64,
-
-    /// How often the broker counts a tenant's stored keys and timers to check them against its quota, in milliseconds.
-    /// Tenants close to their quota are counted more often (see --kv-quota-hot-percent)
-    #[arg(
-        long = "kv-usage-every-ms",
-        id = "kv_usage_every_ms",
-        env = "QUEEN_KV_USAGE_EVERY_MS",
-        value_name = "MS",
-        default_value_t = 300_000
-    )]
-    pub usage_every_ms: u64,
-
-    /// The broker periodically counts a tenant's stored keys and timers to enforce its quota. Once the tenant has used
-    /// this percentage of the quota, the broker counts more often, about once a second
-    #[arg(
-        long = "kv-quota-hot-percent",
-        id = "kv_quota_hot_percent",
-        env = "QUEEN_KV_QUOTA_HOT_PERCENT",
-        value_name = "PERCENT",
-        default_value_t = 80
-    )]
-    pub hot_percent: u8,
-
-    /// A tenant that has reached its quota for keys or timers can write again when its usage falls to this percentage
-    /// of the quota
-    #[arg(
-        long = "kv-quota-release-percent",
-        id = "kv_quota_release_percent",
-        env = "QUEEN_KV_QUOTA_RELEASE_PERCENT",
-        value_name = "PERCENT",
-        default_value_t = 90
-    )]
-    pub release_percent: u8,
 }
 
 impl StateConfig {
@@ -314,7 +224,7 @@ impl StateConfig {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let StateConfig { keys, timers, quotas } = self;
+        let StateConfig { keys, timers, .. } = self;
         for (flag, value, most) in [
             // A key must fit into a B-tree index entry, and each operation takes a slot in PostgreSQL's lock table.
             ("kv-key-bytes-max", keys.key_bytes_max, 1024),
@@ -323,8 +233,6 @@ impl StateConfig {
             ("kv-value-bytes-max", keys.value_bytes_max, 1 << 20),
             ("kv-read-bytes-max", keys.read_bytes_max, 16 << 20),
             ("timers-payload-bytes-max", timers.payload_bytes_max, 16 << 20),
-            ("kv-quota-hot-percent", quotas.hot_percent.into(), 100),
-            ("kv-quota-release-percent", quotas.release_percent.into(), 100),
         ] {
             if value > most {
                 return Err(ConfigError::invalid(flag, value, format!("must be at most {most}")));

@@ -95,9 +95,9 @@ fn a_bad_autopilot_is_fatal() {
     let config = env([("QUEEN_POP_AUTOPILOT", "Shadow"), ("QUEEN_POP_AUTOPILOT_TARGET_AGE_MS", "40.5")]);
     assert_eq!(config.pop.autopilot.mode, PopAutopilot::Shadow);
     assert_eq!(config.pop.autopilot.target_age_ms, 40.5);
-    let defaults = env([("QUEEN_POP_AUTOPILOT_TARGET_AGE_MS", "soon"), ("QUEEN_POP_AUTOPILOT_DWELL_POPS", "0")]).pop;
+    let defaults = env([("QUEEN_POP_AUTOPILOT_TARGET_AGE_MS", "soon"), ("QUEEN_POP_AUTOPILOT_MAX_LANES", "0")]).pop;
     assert_eq!((defaults.autopilot.mode, defaults.autopilot.batch), (PopAutopilot::On, 100));
-    assert_eq!((defaults.autopilot.target_age_ms, defaults.autopilot.dwell_pops), (25.0, 1));
+    assert_eq!((defaults.autopilot.target_age_ms, defaults.autopilot.lanes_max), (25.0, 1));
     for (name, value) in [
         ("QUEEN_POP_AUTOPILOT", "auto"),
         ("QUEEN_POP_AUTOPILOT_BATCH", "0"),
@@ -125,12 +125,10 @@ fn no_background_loop_goes_without_a_pause() {
         ("RETENTION_INTERVAL", "0"),
         ("STATS_INTERVAL_MS", "0"),
         ("QUEEN_KV_EXPIRE_EVERY_MS", "0"),
-        ("QUEEN_KV_QUOTA_REFRESH_MS", "0"),
-        ("QUEEN_KV_USAGE_EVERY_MS", "0"),
         ("QUEEN_SWEEPER_MAX_SLEEP_MS", "0"),
     ]);
-    let StateConfig { keys, timers, quotas } = &zeros.state;
-    assert_eq!([keys.expire_every_ms, quotas.refresh_ms, quotas.usage_every_ms, timers.pause_max_ms.into()], [100; 4]);
+    let StateConfig { keys, timers, .. } = &zeros.state;
+    assert_eq!([keys.expire_every_ms, timers.pause_max_ms.into()], [100; 2]);
     let statistics = &zeros.statistics;
     let pauses = [statistics.metrics_flush_ms, statistics.retained_bytes_interval_ms, statistics.stats_interval_ms];
     assert_eq!((pauses, zeros.retention.interval_ms, zeros.retention.safety_walk_ms), ([100; 3], 100, 100));

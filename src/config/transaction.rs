@@ -18,15 +18,6 @@ pub struct TransactionConfig {
     #[arg(long = "transaction-lanes", env = "REGENT_TRANSACTION_LANES", value_name = "N", default_value_t = lanes_default(),
           hide_default_value = true)]
     pub lanes: usize,
-
-    /// Maximum number of concurrent transaction requests that the broker combines into one database commit
-    #[arg(
-        long = "transaction-bundles-max",
-        env = "REGENT_TRANSACTION_BUNDLES_MAX",
-        value_name = "N",
-        default_value_t = 256
-    )]
-    pub bundles_max: usize,
 }
 
 fn lanes_default() -> usize {

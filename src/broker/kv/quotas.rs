@@ -27,8 +27,16 @@ const FAST_REFRESH: Duration = Duration::from_secs(1);
 /// How long a request waits while its tenant's keys and timers are counted. The count then continues in the background.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits the database load of counting a tenant's usage. The next count waits at least this many times as long as the
-/// last one took, but never longer than `usage_every_ms`.
+/// last one took, but never longer than [`COUNT_INTERVAL`].
 const COUNT_CACHE_FACTOR: u32 = 20;
+/// How often the usage of a tenant that is far from its limits is counted.
+const COUNT_INTERVAL: Duration = Duration::from_mins(5);
+/// A quota that was changed through another broker takes effect within this time.
+const QUOTA_REFRESH: Duration = Duration::from_secs(30);
+/// A tenant that has used this percentage of a limit is counted more often.
+const HOT_PERCENT: f64 = 80.0;
+/// A tenant that has reached a limit can write again once its usage has fallen to this percentage.
+const RELEASE_PERCENT: f64 = 90.0;
 
 /// The properties of a request that determine which quotas apply to it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,30 +161,29 @@ impl Account {
 
     /// Whether the tenant is near a quota limit, or this broker has added much to its usage since the last count. In
     /// the second case, other brokers may have added just as much without this one knowing.
-    fn is_hot(&self, config: &QuotasConfig) -> bool {
+    fn is_hot(&self) -> bool {
         let reaches =
             |usage, percent| usage_percentages(usage, self.quota).into_iter().flatten().any(|share| share >= percent);
-        let hot = f64::from(config.hot_percent);
-        self.is_full.contains(&true) || reaches(self.usage(), hot) || reaches(self.added, 100.0 - hot)
+        self.is_full.contains(&true) || reaches(self.usage(), HOT_PERCENT) || reaches(self.added, 100.0 - HOT_PERCENT)
     }
 
     /// Whether the cached usage is due for a recount. If so, the recount is marked as running and the caller must run
     /// it.
-    fn begin_count(&mut self, config: &QuotasConfig) -> bool {
-        let usual = Duration::from_millis(config.usage_every_ms);
-        let hot = if self.is_outdated { Duration::ZERO } else { FAST_REFRESH.min(usual) };
-        let pause = if self.is_hot(config) { hot } else { usual };
-        let is_old =
-            self.count.is_none_or(|(at, took)| at.elapsed() >= pause.max(took * COUNT_CACHE_FACTOR).min(usual));
+    fn begin_count(&mut self) -> bool {
+        let hot = if self.is_outdated { Duration::ZERO } else { FAST_REFRESH };
+        let pause = if self.is_hot() { hot } else { COUNT_INTERVAL };
+        let is_old = self
+            .count
+            .is_none_or(|(at, took)| at.elapsed() >= pause.max(took * COUNT_CACHE_FACTOR).min(COUNT_INTERVAL));
         let begins = is_old && !std::mem::replace(&mut self.is_counting, true);
         self.is_outdated &= !begins;
         begins
     }
 
-    fn check_usage(&mut self, demand: Demand, config: &QuotasConfig) -> Result<(), Denial> {
+    fn check_usage(&mut self, demand: Demand) -> Result<(), Denial> {
         let shares = usage_percentages(self.usage(), self.quota);
         for (is_full, share) in self.is_full.iter_mut().zip(shares) {
-            *is_full = share.is_some_and(|share| share >= 100.0 || *is_full && share > config.release_percent.into());
+            *is_full = share.is_some_and(|share| share >= 100.0 || *is_full && share > RELEASE_PERCENT);
         }
         match self.is_full {
             [true, _, _] | [_, true, _] if demand.stores => Err(Denial::KeysFull),
@@ -218,7 +225,7 @@ impl Quotas {
             self.count_if_old(tenant, &account).await;
         }
         let mut account = account.lock();
-        let (was_full, verdict) = (account.is_full.contains(&true), account.check_usage(demand, &self.0.config));
+        let (was_full, verdict) = (account.is_full.contains(&true), account.check_usage(demand));
         if !was_full && account.is_full.contains(&true) {
             tracing::info!(tenant = %tenant.0, usage = ?account.usage(), "a tenant has reached its quota of keys or timers");
         }
@@ -271,7 +278,7 @@ impl Quotas {
             let account = account.lock();
             let Some((at, _)) = account.count.filter(|_| has_limits(account.quota)) else { continue };
             summary.tenants += 1;
-            summary.hot += usize::from(account.is_hot(&self.0.config));
+            summary.hot += usize::from(account.is_hot());
             summary.age = summary.age.max(at.elapsed());
         }
         summary
@@ -282,9 +289,8 @@ impl Quotas {
     }
 
     async fn cached_quota(&self, tenant: TenantId) -> BrokerResult<Option<Quota>> {
-        let usual = Duration::from_millis(self.0.config.refresh_ms);
         let kept = |quota: Option<Quota>| {
-            if quota.is_none() && self.needs_grant(tenant) { FAST_REFRESH.min(usual) } else { usual }
+            if quota.is_none() && self.needs_grant(tenant) { FAST_REFRESH } else { QUOTA_REFRESH }
         };
         match pinning::without_pin(|| self.0.grants.get(&tenant)) {
             Some((quota, at)) if at.elapsed() < kept(quota) => Ok(quota),
@@ -320,7 +326,7 @@ impl Quotas {
     }
 
     async fn count_if_old(&self, tenant: TenantId, account: &Arc<Mutex<Account>>) {
-        if !account.lock().begin_count(&self.0.config) {
+        if !account.lock().begin_count() {
             return;
         }
         let (inner, account) = (self.0.clone(), account.clone());

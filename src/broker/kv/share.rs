@@ -21,7 +21,7 @@ impl PoolShare {
     /// `pool_size` is the actual size of the main pool, which a connection limit can reduce below the configured one.
     pub fn new(config: &Config, pool_size: u32) -> PoolShare {
         let most = if pool_size < config.postgres.pool_size { (pool_size / 2).max(1) } else { u32::MAX };
-        let size = config.state.keys.pool_size.unwrap_or((config.postgres.pool_size / 10).clamp(4, 32).min(most));
+        let size = (config.postgres.pool_size / 10).clamp(4, 32).min(most);
         let checkout_timeout = Duration::from_millis(config.postgres.pool_checkout_timeout_ms);
         PoolShare { permits: Arc::new(Semaphore::new(size as usize)), checkout_timeout }
     }

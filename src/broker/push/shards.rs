@@ -34,6 +34,8 @@ use crate::store::{Store, StoreError, StoreResult};
 
 /// The maximum number of pushes that wait for one push worker. The memory budget for requests usually runs out first.
 const SHARD_QUEUE_MAX: usize = 8192;
+/// The maximum number of pushes that share one commit.
+const FLUSH_JOBS_MAX: usize = 1024;
 
 /// The worker may wait briefly for more pushes if its previous commit had at least this many, or at least
 /// `LINGER_MESSAGES` messages. Under a lighter load there is CPU time to spare, so waiting would only delay delivery.
@@ -68,7 +70,7 @@ impl PushFusion {
         let bounds = Bounds {
             workers: 1,
             waiting_max: SHARD_QUEUE_MAX,
-            jobs_max: config.fusion_queue_max.max(1),
+            jobs_max: FLUSH_JOBS_MAX,
             weight_max: config.fusion_bytes_max,
         };
         let shard = || Shard {

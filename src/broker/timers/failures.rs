@@ -20,6 +20,8 @@ use crate::store::dead_letters::NewDeadLetter;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
 
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
+
 impl TimerFire {
     /// Counts a failed attempt for each timer, and then postpones or dead-letters it.
     pub(super) async fn record_failures(&self, failures: Vec<Failure<'_>>) -> StoreResult<()> {
@@ -47,7 +49,7 @@ impl TimerFire {
         tracing::warn!(error, queue, timers, "failed to store timer messages; retrying later (the first is shown)");
         let backoff = |attempts: i32| {
             let ms = u64::from(self.config.backoff_min_ms) << attempts.clamp(0, 30);
-            Duration::from_millis(ms.min(self.config.backoff_max_ms.into()))
+            Duration::from_millis(ms).min(BACKOFF_MAX)
         };
         let postponed: Vec<_> = failures
             .iter()

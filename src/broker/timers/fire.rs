@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::alarm::Alarm;
-use super::plan::{Firing, plan};
+use super::plan::{BATCH_BYTES_MAX, Firing, plan};
 use super::staged::{Progress, StagedTimers};
 use super::target::{Failure, Target, is_send};
 use crate::broker::catalog::queues::QueueDirectory;
@@ -54,6 +54,8 @@ const BACKLOG_MS: f64 = 100.0;
 const OVERTAKEN_PAUSE_MS: u32 = 250;
 /// All brokers find the same next timer. The others give the first one this much time to fire it.
 const HEAD_START_MS: u32 = 20;
+/// This pause after a batch that was not full lets timers with close due times share a commit.
+const GATHERING_PAUSE: Duration = Duration::from_millis(5);
 
 /// The background task that fires due timers.
 #[derive(Clone, Debug)]
@@ -190,7 +192,7 @@ impl TimerFire {
         backlog: &mut Option<Turns>,
         has_changes: &mut bool,
     ) -> BrokerResult<Option<Duration>> {
-        let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
+        let TimersConfig { pause_max_ms, fire_batch, .. } = self.config;
         let has_applied = std::mem::replace(has_changes, true);
         if self.is_paused.load(Ordering::Relaxed) || !self.limits.disk().has_space_for_accepted().await {
             return Ok(Some(millis(pause_max_ms)));
@@ -216,7 +218,7 @@ impl TimerFire {
                 .ahead_ms
                 .map(|ms| millis(pause_max_ms.min((ms.ceil() as u32).saturating_add(head_start_ms)))));
         }
-        let (rows_max, bytes_max) = (fire_batch.into(), fire_bytes_max.into());
+        let (rows_max, bytes_max) = (fire_batch.into(), BATCH_BYTES_MAX.into());
         let due = match backlog {
             Some(turns) => self.store.due_timers_in_turn(rows_max, bytes_max, seconds, turns).await?,
             None => {
@@ -230,8 +232,7 @@ impl TimerFire {
         if !has_fired && self.announcer.ready().has_peers() {
             return Ok(Some(millis(OVERTAKEN_PAUSE_MS.min(pause_max_ms))));
         }
-        // A short delay lets timers with close due times share a commit.
-        Ok(Some(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO }))
+        Ok(Some(if due.len() < fire_batch as usize { GATHERING_PAUSE } else { Duration::ZERO }))
     }
 
     /// Stores the messages of these timers, and records the failures of those that cannot be stored. Returns false

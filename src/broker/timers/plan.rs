@@ -15,6 +15,8 @@ use crate::store::timers::{Due, TimerFiring};
 
 /// The time limit for computing the next due times of a batch of timers. A cron expression can take milliseconds.
 const PLANNING_MAX: Duration = Duration::from_millis(100);
+/// No further timer joins a commit once the payloads total this many bytes.
+pub(super) const BATCH_BYTES_MAX: u32 = 8 << 20;
 
 /// The id and the scheduled time of one message of a timer.
 pub(super) type Occurrence = (Uuid, DateTime<Utc>);
@@ -60,7 +62,7 @@ impl<'a> Firing<'a> {
 /// remaining timers stay due.
 pub(super) fn plan<'a>(due: &'a [Due], config: &TimersConfig) -> Vec<Firing<'a>> {
     let begun = Instant::now();
-    let is_full = |bytes: usize| bytes >= config.fire_bytes_max as usize || begun.elapsed() >= PLANNING_MAX;
+    let is_full = |bytes: usize| bytes >= BATCH_BYTES_MAX as usize || begun.elapsed() >= PLANNING_MAX;
     // A repeating timer may store many missed messages. Limit each timer to an equal share of the batch size.
     let messages_max = (config.fire_batch as usize).checked_div(due.len()).unwrap_or(1);
     // Cache the computed next due times, because many timers share a schedule. The current time (`read_at`) is the same

@@ -31,6 +31,8 @@ use crate::store::{Store, StoreError, StoreResult};
 
 /// The number of transaction workers when fusion (group commit) is disabled.
 const UNFUSED_LANES: usize = 16;
+/// The maximum number of transaction requests that share one commit.
+const FLUSH_BUNDLES_MAX: usize = 256;
 
 /// The backoff before each retry of a batch of transactions that failed with a transient error.
 const BACKOFFS_MS: [u64; 3] = [20, 100, 400];
@@ -69,7 +71,7 @@ impl Lane {
         let bounds = Bounds {
             workers: if fused { config.transaction.lanes } else { UNFUSED_LANES },
             waiting_max: config.limits.requests_waiting_max,
-            jobs_max: if fused { config.transaction.bundles_max } else { 1 },
+            jobs_max: if fused { FLUSH_BUNDLES_MAX } else { 1 },
             weight_max: config.push.fusion_bytes_max,
         };
         Batcher::new(self, bounds)

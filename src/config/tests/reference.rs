@@ -46,6 +46,10 @@ logs every setting that differs from its default, with secrets hidden.
 /// Environment variables that have no flag. Most of them are read by a library.
 const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     (
+        &["MIMALLOC_PURGE_DELAY"],
+        "How long the allocator keeps freed memory before it returns it to the system, in milliseconds. The default is 100.",
+    ),
+    (
         &["OTEL_EXPORTER_OTLP_ENDPOINT"],
         "Base URL of the OpenTelemetry collector that receives traces. The default is `http://localhost:4318`.",
     ),

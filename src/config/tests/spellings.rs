@@ -12,12 +12,11 @@ fn durations_and_sizes_take_units_in_variables_and_flags() {
         ("JWT_CLOCK_SKEW", "2m"),
         ("PARTITION_CLEANUP_DAYS", "2w"),
         ("QUEEN_POP_AUTOPILOT_TARGET_AGE_MS", "0.5s"),
-        ("QUEEN_KV_QUOTA_HOT_PERCENT", "75%"),
     ]);
     assert_eq!((config.postgres.statement_timeout_ms, config.http.body_bytes_max), (90_000, 32 << 20));
     assert_eq!((config.spool.mib_max, config.authentication.jwt_clock_skew), (2_048, 120));
     assert_eq!((config.retention.partition_cleanup_days, config.pop.autopilot.target_age_ms), (14, 500.0));
-    assert_eq!((config.state.quotas.hot_percent, config.report.warnings), (75, vec![]));
+    assert_eq!(config.report.warnings, [""; 0]);
 
     let config = load(["--statement-timeout-ms", "45s", "--body-bytes-max=1MiB"], []).unwrap();
     assert_eq!((config.postgres.statement_timeout_ms, config.http.body_bytes_max), (45_000, 1 << 20));

@@ -110,7 +110,6 @@ async fn a_backlog_survives_a_restart_in_the_middle() {
     let broker = TestBroker::tuned(Road::Fused, |config| {
         config.retention.interval_ms = 5_000;
         config.retention.batch_size = 1;
-        config.retention.due_max = 1;
     })
     .await;
     broker.configure("q", json!({ "retentionEnabled": true, "retentionSeconds": 50 })).await;
