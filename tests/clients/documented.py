@@ -40,8 +40,9 @@ def scenario(node, pythons):
             for _, language, text in pages.blocks(page):
                 if language == "python" and "from regent_client" in text:
                     program(case, [pythons[0], "-c", text])
-        for compiled in node.glob("dist/page*.js"):
-            program(case, ["node", compiled])
+        # The build has checked their types. The manual runs them without a build.
+        for source in node.glob("src/page*.ts"):
+            program(case, ["node", source])
 
     return documented
 

@@ -48,7 +48,7 @@ def current():
         (home / "package.json").write_text('{"type": "module"}')
         (home / "node_modules").unlink(missing_ok=True)
         (home / "node_modules").symlink_to(project / "node_modules")
-        options = "--strict --skipLibCheck --target es2022 --lib es2022 --module nodenext --rootDir src --outDir dist".split()
+        options = "--strict --skipLibCheck --target es2025 --lib es2025 --types node --module nodenext --rootDir src --outDir dist".split()
         packages.call("node_modules/.bin/tsc", *options, *home.glob("src/**/*.ts"), cwd=home)
 
     packages.refresh(home, ["clients/typescript", *relative(PROGRAMS, HERE / "typescript_names.mjs")], compile_programs)
@@ -82,7 +82,7 @@ def released(release):
 @functools.cache
 def names():
     """The public names of the current clients."""
-    commands = [current().python, HERE / "python_names.py"], ["node", current().node / "typescript_names.mjs"]
+    commands = [current().python, HERE / "python_names.py"], ["node", current().node / "typescript_names.mjs", packages.npm_package()]
     return {line for command in commands for line in subprocess.check_output(command, text=True).splitlines()}
 
 

@@ -28,7 +28,8 @@ SETTINGS = {
 
 def install_tools():
     """Installs the Debian packages that a fresh machine lacks."""
-    needs = ["git", "npm"]
+    subprocess.run([ROOT / ".ci/check-node"], check=True)
+    needs = ["git"]
     if not importlib.util.find_spec("ensurepip"):
         needs.append("python3-venv")
     if not os.environ.get("PG_BIN_DIR") and not glob.glob("/usr/lib/postgresql/*/bin/postgres"):

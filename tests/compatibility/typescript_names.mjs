@@ -1,10 +1,12 @@
 // Prints the public names of the TypeScript client that is installed beside this file, in the form that interface.py describes.
 // Arguments are passed by position, so the names of parameters are not part of the interface.
+import { createRequire } from "node:module";
 import { fileURLToPath } from "node:url";
 import * as client from "regent-client";
-import ts from "typescript";
 
-const options = { module: ts.ModuleKind.NodeNext, strict: true, lib: ["lib.es2022.d.ts"], types: [] };
+// TypeScript 7 has no compiler API. The argument is a file in the folder where the client was built with version 6.
+const ts = createRequire(process.argv[2])("typescript");
+const options = { module: ts.ModuleKind.NodeNext, strict: true, lib: ["lib.es2025.d.ts"], types: [] };
 const here = fileURLToPath(import.meta.url);
 const entry = ts.resolveModuleName("regent-client", here, options, ts.sys, undefined, undefined, ts.ModuleKind.ESNext).resolvedModule;
 const program = ts.createProgram([entry.resolvedFileName], options);

@@ -64,8 +64,8 @@ export interface Driver {
 }
 
 export const SUPPORTED =
-  "connection must be a client of pg 8, or a transaction of postgres 3 or 4, Drizzle 0.45, Knex 3, Kysely 0.28, Prisma 7 or 8, " +
-  "Sequelize 6 or TypeORM 1; for any other library, pass an adapter { query(text, values) } that resolves with the rows";
+  "connection must be a client of pg 8, or a transaction of postgres 3 or 4, Drizzle 0.45, Knex 3, Kysely 0.28 or 0.29, " +
+  "Prisma 7 or 8, Sequelize 6 or TypeORM 1; for any other library, pass an adapter { query(text, values) } that resolves with the rows";
 const PARAMETER = /\$\d+/g;
 
 export function driverFor(connection: Connection): Driver {

@@ -1,4 +1,4 @@
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
 const LENGTH_MAX = 2000;
 const ERRORS_MAX = 8;
@@ -39,7 +39,7 @@ function textWithCauses(thrown: unknown): string {
 
 /** Under Jest, the errors of Node.js itself are not instances of the global `Error`. */
 function isError(value: unknown): value is Error & Record<string, unknown> {
-  return value instanceof Error || types.isNativeError(value);
+  return value instanceof Error || Error.isError(value);
 }
 
 /** `errors` belongs to AggregateError, `error` and `suppressed` to SuppressedError, and `original` to Sequelize. */

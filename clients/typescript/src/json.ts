@@ -2,7 +2,7 @@
 import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 
-/** Node.js 20 can neither read nor write the text of a number, so that text passes through JSON as a string with this prefix. */
+/** A number's text passes through JSON as a string with this prefix, because `JSON.rawJSON` refuses `NUMBER_SUFFIX`. */
 const MARK = randomUUID();
 const MARKED = new RegExp(`"${MARK}[^"]+"`, "g");
 const LONG_NUMBER = /(?:^|[:,[\s])-?\d{16}/;

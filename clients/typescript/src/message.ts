@@ -1,6 +1,5 @@
-import { randomUUID } from "node:crypto";
+import { randomUUIDv7 } from "node:crypto";
 import { types } from "node:util";
-import { clock } from "./clock.js";
 import { flag, optionalText, text, textHeaders } from "./values.js";
 
 export interface MessageOptions {
@@ -60,7 +59,8 @@ export function createMessage<T>(queue: string, payload: T, options: MessageOpti
   checkTiming(options);
   return {
     queue,
-    transactionId: id ?? uuidV7(),
+    // The broker deduplicates ids most cheaply if they contain their creation time.
+    transactionId: id ?? randomUUIDv7(),
     payload,
     partition: optionalText("partition", options.partition),
     headers: headersToSend(options, commonHeaders),
@@ -100,16 +100,4 @@ function checkTiming({ delayMs, runAt }: MessageOptions): void {
   if (delayMs != null && !Number.isFinite(delayMs)) throw new RangeError(`delayMs must be a number, not ${delayMs}`);
   if (runAt != null && !(types.isDate(runAt) && Number.isFinite(runAt.getTime()))) throw new TypeError("runAt must be a valid Date");
   if (runAt != null && delayMs != null) throw new TypeError("pass either runAt or delayMs, not both");
-}
-
-let prefix = { time: NaN, text: "" };
-
-/** The broker deduplicates ids most cheaply if they contain their creation time. */
-function uuidV7(): string {
-  const time = clock.date();
-  if (time !== prefix.time) {
-    const hex = time.toString(16).padStart(12, "0");
-    prefix = { time, text: `${hex.slice(0, 8)}-${hex.slice(8)}-7` };
-  }
-  return prefix.text + randomUUID().slice(15);
 }

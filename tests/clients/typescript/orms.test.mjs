@@ -6,6 +6,7 @@ import createKnex from "knex";
 import { CamelCasePlugin, Kysely, PostgresDialect } from "kysely";
 import pg from "pg";
 import postgres from "postgres";
+import postgres3 from "postgres3";
 import { Sequelize } from "sequelize";
 import { DataSource, EntitySchema } from "typeorm";
 import { lateStatementsScenario, ormScenarios } from "./orm.mjs";
@@ -13,6 +14,7 @@ import { pool, scenario } from "./scenario.mjs";
 
 const url = process.env.DATABASE_URL;
 const sql = postgres(url);
+const sql3 = postgres3(url);
 const knex = createKnex({ client: "pg", connection: url });
 const kysely = new Kysely({ dialect: new PostgresDialect({ pool }), plugins: [new CamelCasePlugin()] });
 const sequelize = new Sequelize(url, { logging: false });
@@ -39,7 +41,7 @@ describe("transactions that have ended", { concurrency: true }, () => {
 });
 
 describe("ORMs", { concurrency: 8 }, () => {
-  after(() => Promise.all([sql.end(), knex.destroy(), sequelize.close(), withSearchPath.close(), typeorm.destroy()]));
+  after(() => Promise.all([sql.end(), sql3.end(), knex.destroy(), sequelize.close(), withSearchPath.close(), typeorm.destroy()]));
   for (const [driver, db] of Object.entries({ pg: drizzle(pool), postgres: drizzleOnPostgres(sql) })) {
     ormScenarios(`Drizzle on ${driver}`, (body, isolationLevel) => db.transaction(body, isolationLevel && { isolationLevel }), [
       db,
@@ -79,6 +81,7 @@ describe("ORMs", { concurrency: 8 }, () => {
     ormScenarios(name, (body, isolationLevel) => db.transaction({ isolationLevel }, body), [db]);
   }
   ormScenarios("postgres", (body, level = "read committed") => sql.begin(`isolation level ${level}`, body), [sql]);
+  ormScenarios("postgres 3", (body, level = "read committed") => sql3.begin(`isolation level ${level}`, body), [sql3]);
   const pools = [typeorm, typeorm.manager, typeorm.getRepository(entity)];
   ormScenarios("TypeORM", (body, level = "read committed") => typeorm.transaction(level.toUpperCase(), body), pools);
   ormScenarios(

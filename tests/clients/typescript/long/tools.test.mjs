@@ -37,10 +37,10 @@ test("import and require share their classes", () => assert.equal(require("regen
 test("Jest loads the package without a transform", () => run("node_modules/.bin/jest --testRegex tests/long/jest.cjs --transform {}"));
 
 test("a CommonJS program with every ORM compiles with module node16", () =>
-  run("node_modules/.bin/tsc --strict --noEmit --skipLibCheck --module node16 --types node tests/long/types.cts"));
+  run("node_modules/.bin/tsc --ignoreConfig --strict --noEmit --skipLibCheck --module node16 --types node tests/long/types.cts"));
 
 test("the types accept schemas, unions and Prisma 8, and reject misspelled options", () =>
-  run("node_modules/.bin/tsc --strict --noEmit --skipLibCheck --module nodenext --types node tests/long/types.mts"));
+  run("node_modules/.bin/tsc --ignoreConfig --strict --noEmit --skipLibCheck --module nodenext --types node tests/long/types.mts"));
 
 test("a bundle in ES module format runs", async () => {
   const stdin = { contents: 'import { Regent } from "regent-client"; export default new Regent().queue("bundled");', resolveDir: "." };
