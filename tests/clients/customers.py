@@ -96,11 +96,11 @@ def many_postponed(case: Case) -> None:
 
 
 def failed_pause(case: Case) -> None:
-    """If a pause fails, as on Regent 0.6.0, the worker warns once, postpones single jobs, and goes on"""
+    """If a pause fails, the worker warns once, postpones single jobs, and goes on"""
     gateway = Gateway(case.site.first.port)
     gateway.faults[PAUSES] += [
         respond(404, {"error": "Not found", "code": "no_such_route"}),
-        respond(409, {"error": "a broker of an older version is running"}),
+        respond(400, {"error": "delayMs is too large"}),
         respond(403, {"error": "forbidden"}),
         *[unavailable] * 100,
     ]
@@ -110,7 +110,7 @@ def failed_pause(case: Case) -> None:
     wait_until("four postponed jobs", lambda: retrying(case) == 4)
     case.stop(worker)
     expect("runs", sorted(case.events("start")), names)
-    expect("warnings", [case.output("err").count(text) for text in ("could not pause", "newer than Regent 0.6.0")], [1, 1])
+    expect("warnings", case.output("err").count("could not pause"), 1)
 
 
 def dots_in_a_partition(case: Case) -> None:

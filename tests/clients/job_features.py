@@ -5,7 +5,7 @@ import time
 import urllib.parse
 
 from case import expect, wait_until
-from gateway import Gateway, respond
+from gateway import Gateway
 from scenarios import quick
 
 WAIT = {"queen-wait": "earlier"}
@@ -180,28 +180,32 @@ def ways_to_wait(case):
 
 
 def old_broker(case):
-    """With the responses of Regent 0.5.0, each of these features fails with an error that names the version, and loses no job"""
+    """A worker stops at a broker that is too old, names the version that it needs, and hands its jobs back without a charge"""
 
-    def without_new_fields(forward):
-        status, retry_after, content = forward()
-        popped = json.loads(content)
-        del popped["ordered"]
-        popped["messages"] = [{name: value for name, value in one.items() if name != "queue"} for one in popped["messages"]]
-        return status, retry_after, json.dumps(popped).encode()
+    def without(*names):
+        def respond_without(forward):
+            status, retry_after, content = forward()
+            popped = json.loads(content)
+            for fields in (popped, *popped["messages"]):
+                for name in names:
+                    fields.pop(name, None)
+            return status, retry_after, json.dumps(popped).encode()
 
-    gateway = Gateway(case.site.first.port)
-    gateway.faults["configure"].append(respond(200, {"options": {}, "ignored": ["labelsFromName", "maxConcurrencyPerPartition"]}))
-    refusal = "items[0].headers.queen-wait cannot be set: names that start with queen- are reserved for the broker"
-    gateway.faults["push"].append(respond(400, {"error": refusal}))
-    gateway.faults["pop"].append(without_new_fields)
-    push_to(case, f"{case.queue}.jobs", {"a": {}})
-    case.exits(case.drive("configure", queues={case.queue: {"maxConcurrencyPerPartition": 1}}, urls=[gateway.url]), 1)
-    case.exits(case.drive("follow_ups", urls=[gateway.url]), 1)
-    case.exits(case.worker(namespace=case.queue, urls=[gateway.url]), 1)
-    expect("errors that name the version", ["0.6.0" in text for text in case.events("error", "message")], [True] * 3)
+        return respond_without
+
+    queue, names = f"{case.queue}.jobs", ["a1", "a2", "b"]
+    declare(case, {queue: {"ordered": case.ordered, "retryLimit": 0, "maxDeliveries": 1}})
+    push_to(case, queue, dict.fromkeys(names, {}))
+    # The responses of 0.6.0, and those of the releases before it.
+    for missing in (["retryLimit", "priority"], ["retryLimit", "priority", "ordered", "queue", "offset", "attempt", "failures"]):
+        for source in ({"queue": queue}, {"namespace": case.queue}):
+            gateway = Gateway(case.site.first.port)
+            gateway.faults["pop"].append(without(*missing))
+            case.exits(case.worker(urls=[gateway.url], **source), 1)
+    expect("errors", ["needs Regent 0.7.0 or newer" in text for text in case.events("error", "message")], [True] * 4)
     expect("started jobs", case.events("start"), [])
     case.worker(namespace=case.queue)
-    case.wait_for("end", "a")
+    case.wait_for("end", names)
 
 
 # Pairs of a scenario and whether its queue is ordered.
@@ -214,4 +218,5 @@ SCENARIOS = [
     (partition_rate, False),
     (ways_to_wait, True),
     (old_broker, True),
+    (old_broker, False),
 ]

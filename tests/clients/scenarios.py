@@ -243,11 +243,11 @@ def restarts(case):
     case.stop(worker)
 
 
-ON_BOTH_KINDS = (slow_jobs, killed, crashing_job, sigterm, two_brokers, failures, rollbacks)
+ON_BOTH_KINDS = (slow_jobs, killed, crashing_job, sigterm, two_brokers, failures, rollbacks, repeated_ids)
 # Pairs of a scenario and whether its queue is ordered. The slowest come first.
 BASICS = [
     *itertools.product(ON_BOTH_KINDS, (True, False)),
-    *((scenario, True) for scenario in (slow_broker, lost_lease, repeated_ids, pushes, push_faults, declarations, refusals)),
+    *((scenario, True) for scenario in (slow_broker, lost_lease, pushes, push_faults, declarations, refusals)),
     (empty_pops, True),
     (failed_subtask, False),
 ]

@@ -24,7 +24,8 @@ export type Verdict = Code | "accepted";
 
 interface Result {
   error?: string | null;
-  code?: Code;
+  /** It comes with an error. */
+  code: Code;
 }
 
 interface Ack {
@@ -116,7 +117,7 @@ export class Acks {
     const rejections = new Set<Result["error"]>();
     acks.forEach((ack, index) => {
       const result = results[index] as Result;
-      const verdict = verdictOf(result);
+      const verdict = result.error ? result.code : "accepted";
       if (verdict === "retryable") {
         again.push(ack);
       } else if (ack.resolve) {
@@ -131,15 +132,7 @@ export class Acks {
   }
 }
 
-/** The offset names a message of any age. A broker of 0.6.0 ignores it, and looks for the id. */
+/** The offset names the message exactly, even if its id repeats or has expired. */
 function ackJson({ transactionId, partitionId, leaseId, offset }: Delivery, nack?: Nack): string {
-  const position = offset === undefined ? "" : `,"offset":${offset}`;
-  const outcome = nack ? `,${JSON.stringify({ ...nack, keepLease: true }).slice(1, -1)}` : "";
-  return `{"transactionId":${JSON.stringify(transactionId)},"partitionId":"${partitionId}","leaseId":"${leaseId}"${position}${outcome}}`;
-}
-
-function verdictOf({ error, code }: Result): Verdict {
-  if (!error) return "accepted";
-  // During a rolling upgrade, an ack can reach a broker that sends no code.
-  return code ?? (/^(pool|ack flush failed)/.test(error) ? "retryable" : "rejected");
+  return JSON.stringify({ transactionId, partitionId, leaseId, offset, ...(nack && { ...nack, keepLease: true }) });
 }

@@ -9,6 +9,4 @@ export const { setTimeout: sleep, setImmediate: nextTurn } = promises;
 export const clock = {
   /** Milliseconds that never go back. */
   now: performance.now.bind(performance),
-  /** Milliseconds since 1970. */
-  date: Date.now.bind(Date),
 };

@@ -1,6 +1,4 @@
-import { RequestError } from "./errors.js";
 import type { Http } from "./http.js";
-import { tooOldFor } from "./old-brokers.js";
 import { hasField } from "./responses.js";
 
 /** A number in the option's own unit, or a text such as `"30s"`. */
@@ -54,26 +52,18 @@ export interface QueueOptions {
 }
 
 interface Configured {
-  ignored?: string[];
   warnings?: string[];
 }
 
-const PARTITION_LIMITS = ["maxConcurrencyPerPartition", "maxRatePerPartition"] as const;
-
 export async function declareQueue(http: Http, queue: string, options: QueueOptions): Promise<void> {
-  for (const name of [...PARTITION_LIMITS, "priority"] as const) {
+  for (const name of ["maxConcurrencyPerPartition", "maxRatePerPartition", "priority"] as const) {
     // JSON would turn NaN and Infinity into null, which resets the option. That is correct only for an infinite limit.
     const value = options[name];
     const isUnlimited = value === Infinity && name !== "priority";
     if (typeof value === "number" && !Number.isFinite(value) && !isUnlimited) throw new RangeError(`${name} cannot be ${value}`);
   }
   const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, options });
-  const { ignored = [], warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
-  const unenforced = PARTITION_LIMITS.find((name) => options[name] && ignored.includes(name));
-  if (unenforced) throw new RequestError(`queue ${queue}: ${tooOldFor(unenforced)}`, 409);
-
-  const warn = (warning: string) => http.log.warn(`queue ${queue}: ${warning}`);
-  // A broker before 0.6.0 warns about this field, which the application did not send.
-  for (const warning of warnings) if (!warning.startsWith("labelsFromName")) warn(warning);
-  if (options.priority && ignored.includes("priority")) warn(tooOldFor("priority"));
+  const { warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
+  // The broker warns about each option that it has ignored.
+  for (const warning of warnings) http.log.warn(`queue ${queue}: ${warning}`);
 }

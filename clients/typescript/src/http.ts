@@ -96,11 +96,6 @@ export class Http {
     }
   }
 
-  /** Sends a worker's next requests to another broker, if there is one. */
-  moveWorkers(): void {
-    this.#current.work = (this.#current.work + 1) % this.#brokers.length;
-  }
-
   /** A token function that has worked before may soon replace an expired token. */
   #isStaleToken(error: unknown): error is AuthError {
     return error instanceof AuthError && error.status === 401 && this.#hasSucceeded && typeof this.#options.token === "function";
@@ -164,7 +159,7 @@ function brokerAt(url: URL, options: TransportOptions): Broker {
   };
 }
 
-/** AbortSignal.any would leak memory in Node.js 20, because `signal` lives as long as its worker. */
+/** It passes an `Attempt` instead of the result of `AbortSignal.any`, because a signal for each request costs much more. */
 async function withTimeout<R>(timeoutMs: number, signal: AbortSignal | undefined, run: (attempt: Attempt) => Promise<R>): Promise<R> {
   signal?.throwIfAborted();
   const attempt: Attempt = {};

@@ -8,13 +8,13 @@ import { ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
 import type { Evaluate } from "./receipts.js";
 import { hasField } from "./responses.js";
 import { ackAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
-import { sendTimers, timersFor } from "./timers.js";
+import { timersFor } from "./timers.js";
 
 const COMMIT_POLL_MS = 10;
 /** The wait for the previous job's commit is bounded, because PostgreSQL would not see a deadlock in it. */
 const COMMIT_WAIT_MS = 5000;
 
-/** Only a job that a test builds by hand can lack `queue`, `failures` and `deadLettersBefore`. The methods need no `this`. */
+/** Only a job that a test builds by hand can lack the optional fields. The methods need no `this`. */
 export interface Job<T = unknown> {
   readonly data: T;
   /** The id that the producer gave, also after a replay. */
@@ -27,7 +27,7 @@ export interface Job<T = unknown> {
   readonly attempt: number;
   /** How often the job has failed. */
   readonly failures?: number;
-  /** Whether the job has no retry left if it fails now. It is undefined with a broker of 0.6.0. */
+  /** Whether the job has no retry left if it fails now. */
   readonly isLastAttempt?: boolean;
   /** With `waitForEarlier`, how many earlier jobs of the partition are dead letters of this group, up to 10,000. Otherwise 0. */
   readonly deadLettersBefore?: number;
@@ -78,7 +78,7 @@ export class RunningJob implements BatchJob {
   readonly headers: Record<string, string>;
   readonly attempt: number;
   readonly failures: number;
-  readonly isLastAttempt: boolean | undefined;
+  readonly isLastAttempt: boolean;
   readonly deadLettersBefore: number;
   /** How far the handler has got in acknowledging the job by itself. A `staged` ack may have been rolled back since. */
   ownAck: "none" | "tried" | "staged" | "committed" = "none";
@@ -118,9 +118,9 @@ export class RunningJob implements BatchJob {
     this.queue = delivery.queue ?? worker.settings.source.name;
     this.id = this.headers[ORIGINAL_ID_HEADER] ?? delivery.transactionId;
     this.partition = delivery.partition;
-    this.attempt = delivery.attempt ?? delivery.deliveryAttempt;
-    this.failures = delivery.failures ?? delivery.deliveryAttempt - 1;
-    this.isLastAttempt = delivery.retryLimit === undefined ? undefined : this.failures >= delivery.retryLimit;
+    this.attempt = delivery.attempt;
+    this.failures = delivery.failures;
+    this.isLastAttempt = this.failures >= delivery.retryLimit;
     this.deadLettersBefore = delivery.deadLettersBefore ?? 0;
   }
 
@@ -147,7 +147,7 @@ export class RunningJob implements BatchJob {
 
   /** Whether the job may run again in a half of its batch. A queue without retries wants no job to run twice. */
   get mayRunAgain(): boolean {
-    return this.#worker.settings.batch?.halve === true && (this.delivery.retryLimit ?? 0) > 0;
+    return this.#worker.settings.batch?.halve === true && this.delivery.retryLimit > 0;
   }
 
   /** Whether the job has already been in a call of the handler that threw. */
@@ -225,22 +225,21 @@ export class RunningJob implements BatchJob {
     const { transactionId, partitionId, leaseId, consumerGroup, offset } = this.delivery;
     const ack = { type: "ack", transactionId, partitionId, leaseId, consumerGroup, offset };
     const pushes = messages.filter((message) => !message.key).map((message) => ({ type: "push", ...message }));
-    const [operations, timers] = [encode([ack, ...pushes]), timersFor(messages)];
+    const timers = timersFor(messages);
+    const body = `{"operations":${encode([ack, ...pushes])}${timers.length > 0 ? `,"timers":${JSON.stringify(timers)}` : ""}}`;
     this.#beginOwnAck("tried");
     type Result = { success: boolean; error: string; reason: string };
-    const send = async (timers: object[]) => {
-      const body = `{"operations":${operations}${timers.length > 0 ? `,"timers":${JSON.stringify(timers)}` : ""}}`;
+    await this.#inTurn(async () => {
       const result = await this.#worker.http.send<Result>("POST", "/api/v1/transaction", body, { accepts: hasField("success") });
       if (!result.success) throw new TransactionError(result.error, result.reason);
       this.#transaction = undefined;
-    };
-    await this.#inTurn(() => sendTimers(timers, send));
+    });
     this.ownAck = "committed";
   }
 
   async #ackInSql(evaluate: Evaluate): Promise<void> {
     const previous = this.#previous;
-    if (!(previous ?? this.#hasNext) || this.delivery.offset === undefined) return ackInTransaction(evaluate, this.delivery);
+    if (!(previous ?? this.#hasNext)) return ackInTransaction(evaluate, this.delivery);
     const deadline = clock.now() + COMMIT_WAIT_MS;
     let outcome: string;
     while ((outcome = await ackAfter(evaluate, this.#lane, this.index, previous && previous.#transaction)) === UNDECIDED) {

@@ -7,20 +7,18 @@ export interface Delivery {
   partitionId: string;
   leaseId: string;
   consumerGroup: string;
-  deliveryAttempt: number;
   createdAt: string;
   headers?: Record<string, string>;
   data: unknown;
-  // A broker before 0.6.0 omits the rest. A worker can meet one during a rolling upgrade.
-  offset?: number;
-  attempt?: number;
-  failures?: number;
+  offset: number;
+  attempt: number;
+  failures: number;
   skipped?: number;
   deadLettersBefore?: number;
   /** Only in a pop by namespace. */
   queue?: string;
-  /** That of the message's queue. A broker of 0.6.0 omits it too. */
-  retryLimit?: number;
+  /** That of the message's queue. */
+  retryLimit: number;
 }
 
 /** Jobs that run one after another: a partition's part of a pop, or a single job of an unordered queue. */
@@ -79,13 +77,13 @@ export class Lease {
     const lanes: Lane[] = [];
     const partitions = new Map<string, Lane>();
     for (const delivery of deliveries) {
-      const { partitionId, offset, transactionId } = delivery;
+      const { partitionId, offset } = delivery;
       const known = this.ordered ? partitions.get(partitionId) : undefined;
       if (known) {
         known.deliveries.push(delivery);
         continue;
       }
-      const key = this.ordered ? partitionId : `${partitionId}/${offset ?? transactionId}`;
+      const key = this.ordered ? partitionId : `${partitionId}/${offset}`;
       const lane: Lane = { key, lease: this, deliveries: [delivery], lost: false };
       lanes.push(lane);
       if (this.ordered) partitions.set(partitionId, lane);
@@ -102,10 +100,4 @@ export function isRetry(lane: Lane): boolean {
 
 export function isLost(lane: Lane, now: number): boolean {
   return lane.lost || now > lane.lease.expiresAt;
-}
-
-/** Whether an ack could be applied to the wrong message. Ids can repeat outside the deduplication window. */
-export function hasRepeatedIds(deliveries: Delivery[]): boolean {
-  const repeats = (key: (delivery: Delivery) => string) => new Set(deliveries.map(key)).size < deliveries.length;
-  return repeats((one) => one.transactionId) && repeats((one) => one.partitionId + one.transactionId);
 }

@@ -5,8 +5,6 @@ export const BATCH_MAX = 1000;
 /** Decides how many jobs to pop, from the speed of recent jobs. Slow jobs are taken only for free slots. */
 export class Pace {
   ordered = true;
-  /** This many of the next pops take a single job. */
-  singles = 0;
   #meanMs = AHEAD_MS;
   /** A decaying count of finished jobs. It limits batches after a quiet time, and when handlers compete for the CPU. */
   #recent = 0;
@@ -29,7 +27,6 @@ export class Pace {
 
   /** The size of the next pop, or 0 if it should wait. */
   batch(freeSlots: number, waiting: number): number {
-    if (this.singles > 0) return Math.min(freeSlots, 1);
     const perSlot = Math.floor(AHEAD_MS / this.#meanMs);
     // An ordered batch may come from one partition, and then runs in one slot.
     if (this.ordered) return freeSlots && Math.min(Math.max(freeSlots, Math.min(perSlot, this.#recent)), BATCH_MAX);

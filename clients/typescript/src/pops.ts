@@ -2,7 +2,6 @@ import { clock } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import { RegentError, RequestError } from "./errors.js";
 import { Lease, type Delivery, type Lane } from "./lease.js";
-import { tooOldFor } from "./old-brokers.js";
 import { field } from "./responses.js";
 
 export const POLL_MS = 20_000;
@@ -12,15 +11,16 @@ const RESPONSE_MS = 10_000;
 const LOGGED_QUEUES_MAX = 10_000;
 /** While a higher priority waits, lower ones get one in this many slots. */
 const SLOTS_PER_LOW_PRIORITY_SLOT = 5;
+const TOO_OLD = "the broker is too old: this client needs Regent 0.7.0 or newer to run a worker";
 
 interface Popped {
   leaseId: string;
   messages: Delivery[];
-  ordered?: boolean;
+  ordered: boolean;
   conflation?: boolean;
-  /** In a pop by namespace, each message has its own. */
+  /** In a pop by namespace, each message has its own. A broker that omits it is too old. */
   retryLimit?: number;
-  /** Only in a pop by namespace, and not from a broker of 0.6.0. */
+  /** Only in a pop by namespace. */
   priority?: number;
   higherPriority?: number;
 }
@@ -28,8 +28,6 @@ interface Popped {
 export interface Pop {
   lease: Lease;
   deliveries: Delivery[];
-  /** False if the jobs must be handed back, because the broker is too old for them to run. */
-  isUsable: boolean;
 }
 
 /** Pops for a worker, and stops it if the broker or the group cannot do what it asks. */
@@ -37,8 +35,6 @@ export class Pops {
   readonly #path: string;
   readonly #waitMs: number;
   readonly #loggedQueues = new Set<string>();
-  /** Undefined until a broker of 0.6.0 or newer has delivered jobs. */
-  #ordered: boolean | undefined;
   /** The highest priority that had jobs at the latest pop by namespace. */
   #topPriority = 0;
   /** The latest lease whose jobs were taken ahead of a higher priority. */
@@ -65,14 +61,20 @@ export class Pops {
     const popped = await http.send<Popped | undefined>("GET", path, undefined, options);
     if (popped) this.#checkConflation(popped);
     if (!popped?.messages.length) return undefined;
-    const isUsable = settings.source.kind === "queue" ? this.#checkVersionForQueue(popped) : this.#checkVersionForNamespace(popped);
-    for (const message of popped.messages) message.retryLimit ??= popped.retryLimit;
-    // An ack for each job hands them back on both kinds of queue.
-    const lease = new Lease(popped.leaseId, isUsable && Boolean(this.#ordered), settings.leaseSeconds * 1000);
+    if (popped.retryLimit === undefined) {
+      // The error stops the worker, which then hands these jobs back.
+      this.worker.report(new RegentError(TOO_OLD));
+    } else {
+      for (const message of popped.messages) {
+        message.retryLimit ??= popped.retryLimit;
+        if (message.queue !== undefined) this.#logQueue(message.queue);
+      }
+    }
+    const lease = new Lease(popped.leaseId, popped.ordered, settings.leaseSeconds * 1000);
     lease.priority = popped.priority ?? 0;
     this.#topPriority = popped.higherPriority ?? lease.priority;
     if (popped.higherPriority !== undefined) this.#takenAhead = lease;
-    return { lease, deliveries: popped.messages, isUsable };
+    return { lease, deliveries: popped.messages };
   }
 
   #lowPriorityBatch(held: Iterable<Lane>): number {
@@ -86,29 +88,6 @@ export class Pops {
     // The jobs of one pop fit into one batch.
     const used = batch ? new Set(leases).size : leases.length;
     return Math.max(Math.max(Math.floor(concurrency / SLOTS_PER_LOW_PRIORITY_SLOT), 1) - used, 0) * (batch?.size ?? 1);
-  }
-
-  #checkVersionForQueue({ ordered }: Popped): boolean {
-    const problem = tooOldFor("this client");
-    if (ordered !== undefined) this.#ordered = ordered;
-    else if (this.#ordered === undefined) this.worker.report(new RegentError(problem));
-    else this.worker.http.log.warnOnce(`${problem}; until it is upgraded, only the queue's own retryDelay and maxDeliveries apply`);
-    return this.#ordered !== undefined;
-  }
-
-  /** An older broker says neither from which queue a job comes, nor whether that queue is ordered. */
-  #checkVersionForNamespace({ ordered, messages }: Popped): boolean {
-    const { http, settings } = this.worker;
-    if (ordered !== undefined && messages[0]?.queue !== undefined) {
-      this.#ordered = ordered;
-      for (const { queue } of messages) if (queue !== undefined) this.#logQueue(queue);
-      return true;
-    }
-    const problem = tooOldFor("a worker for a namespace");
-    if (this.#ordered === undefined || settings.untilEmpty) this.worker.report(new RegentError(problem));
-    else http.log.warnOnce(`${problem}; until it is upgraded, the worker hands its jobs back`);
-    http.moveWorkers();
-    return false;
   }
 
   /** A queue joins a namespace by its name alone, so the handler may get jobs that nobody meant for it. */

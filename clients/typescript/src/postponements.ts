@@ -93,9 +93,7 @@ export class Postponements {
     const { http, settings, closed } = this.worker;
     if (this.#hasWarned || closed.aborted) return;
     this.#hasWarned = true;
-    const reason = errorText(error);
-    const hint = reason.includes("no_such_route") ? " (this needs a broker newer than Regent 0.6.0)" : "";
     const where = `partition ${partition} of queue ${queue ?? settings.source.name}`;
-    http.log.warn(`only single jobs are postponed, because the worker could not pause ${where}${hint}: ${reason}`);
+    http.log.warn(`only single jobs are postponed, because the worker could not pause ${where}: ${errorText(error)}`);
   }
 }

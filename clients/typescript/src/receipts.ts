@@ -76,7 +76,7 @@ export class Receipts {
     const problem = `connection was called as ${driver.name}, and did not return the statement's rows`;
     const isInert = typeof returned === "object" && returned !== null && typeof field(returned, "then") !== "function";
     if (isInert || this.requireTransaction) throw new TypeError(`${problem}; ${SUPPORTED}`);
-    // Adapters and mocks that were written for earlier releases return nothing.
+    // An adapter or a mock may return nothing.
     this.log.warnOnce(`${problem}, so the client cannot tell whether it has run`);
     return undefined;
   }

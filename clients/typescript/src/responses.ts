@@ -1,7 +1,6 @@
 // Tells the broker's responses from those of a proxy, and refusals from trouble that passes.
 import { AuthError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
 import { decode } from "./json.js";
-import { explainRefusal } from "./old-brokers.js";
 
 export interface Reply {
   status: number;
@@ -45,8 +44,7 @@ export function readResponse(request: string, reply: Reply, { purpose, accepts }
     throw new UnavailableError(message, status, Math.min(1000 * (Number(reply.retryAfter) || 0), limit));
   }
   if (status === 403) throw new AuthError(message, status);
-  const reason = explainRefusal(reply.text);
-  throw new RequestError(reason ? `${reason}: ${message}` : message, status);
+  throw new RequestError(message, status);
 }
 
 function parse({ text, contentType }: Reply, parseJson: (text: string) => unknown): unknown {

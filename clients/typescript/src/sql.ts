@@ -1,9 +1,6 @@
-import { errorText } from "./error-text.js";
-import { RegentError } from "./errors.js";
 import { encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
 import type { Message } from "./message.js";
-import { explainRefusal } from "./old-brokers.js";
 import type { Evaluate } from "./receipts.js";
 
 // The parameters are text, because drivers differ in how they encode JSON, arrays and large integers.
@@ -12,7 +9,6 @@ const PUSH = "SELECT count(queen.push(m->>0, m->>1, m->>2, m->>3, m->4)) FROM js
 const PUSH_ONE = "queen.push($1::text, $2::text, $3::text, $4::text)";
 const CANCEL = "queen.cancel_timer($1::text, $2::text)";
 const ACK = "queen.ack_offset($1::text, $2::text, $3::text::bigint)";
-const ACK_BY_ID = "queen.ack($1::text, $2::text, partition_id => $3::text)";
 
 export const UNDECIDED = "undecided";
 export const ROLLED_BACK = "rolled back";
@@ -29,13 +25,7 @@ const ACK_AFTER = `SELECT CASE
   FROM (SELECT nullif($5::text, '')::xid8, $6::text, current_setting('regent_client.acks', true)) given (earlier, earlier_mark, marks)`;
 
 export async function pushInTransaction(evaluate: Evaluate, messages: Message[]): Promise<void> {
-  const [sql, values] = pushStatement(messages);
-  try {
-    await evaluate(sql, values);
-  } catch (cause) {
-    const reason = explainRefusal(errorText(cause));
-    throw reason ? new RegentError(reason, { cause }) : cause;
-  }
+  await evaluate(...pushStatement(messages));
 }
 
 function pushStatement(messages: Message[]): [string, string[]] {
@@ -54,9 +44,8 @@ export async function cancelInTransaction(evaluate: Evaluate, queue: string, key
   await evaluate(CANCEL, [queue, key]);
 }
 
-export async function ackInTransaction(evaluate: Evaluate, { leaseId, transactionId, partitionId, offset }: Delivery): Promise<void> {
-  if (offset === undefined) await evaluate(ACK_BY_ID, [leaseId, transactionId, partitionId]);
-  else await evaluate(ACK, [leaseId, partitionId, String(offset)]);
+export async function ackInTransaction(evaluate: Evaluate, { leaseId, partitionId, offset }: Delivery): Promise<void> {
+  await evaluate(ACK, [leaseId, partitionId, String(offset)]);
 }
 
 /**

@@ -1,9 +1,9 @@
+import { jsonArray } from "./batcher.js";
 import { clock } from "./clock.js";
 import { UnavailableError } from "./errors.js";
 import type { Http } from "./http.js";
 import { encode } from "./json.js";
 import type { Message } from "./message.js";
-import { refusesTimerDates } from "./old-brokers.js";
 import { hasField } from "./responses.js";
 import { SharedRequests } from "./shared-requests.js";
 
@@ -11,13 +11,11 @@ export interface TimerOperation {
   op: "schedule" | "cancel";
   queue: string;
   timerKey: string;
-  deliverAt?: string;
   [field: string]: unknown;
 }
 
 interface Change {
   json: string;
-  operation: TimerOperation;
 }
 
 /** The broker's default. If its limit is lower, it refuses the request, which is then halved. */
@@ -36,17 +34,6 @@ export function timersFor(messages: Message[]): TimerOperation[] {
   });
 }
 
-/** A broker of 0.6.0 refuses a timer's date and changes nothing. It then gets a delay that this machine's clock has measured. */
-export async function sendTimers<R>(timers: TimerOperation[], send: (timers: TimerOperation[]) => Promise<R>): Promise<R> {
-  try {
-    return await send(timers);
-  } catch (error) {
-    if (!refusesTimerDates(error)) throw error;
-    const delayUntil = (date: string) => Math.max(Date.parse(date) - clock.date(), 0);
-    return send(timers.map(({ deliverAt, ...timer }) => (deliverAt ? { ...timer, delayMs: delayUntil(deliverAt) } : timer)));
-  }
-}
-
 /** Changes timers over HTTP. Changes to one key wait for each other, so that the last call wins. */
 export class Timers {
   readonly #latest = new Map<string, Promise<void>>();
@@ -54,7 +41,7 @@ export class Timers {
 
   constructor(private readonly http: Http) {
     // The broker refuses a date that is too far ahead with 403.
-    const refusals = [400, 403, 409, 413];
+    const refusals = [400, 403, 413];
     this.#requests = new SharedRequests(http.timeoutMs, { send: (changes) => this.#send(changes), refusals, itemsMax: OPERATIONS_MAX });
   }
 
@@ -66,7 +53,7 @@ export class Timers {
       // Without this, calls would pile up for as long as an outage lasts.
       if (earlierError instanceof UnavailableError && clock.now() > deadline) throw earlierError;
       // Cancellations have their own requests, because they are allowed while scheduling is paused or over its quota.
-      await this.#requests.add(`${operation.op} ${operation.queue}`, { json, operation });
+      await this.#requests.add(`${operation.op} ${operation.queue}`, { json });
     };
     const sent = this.#latest.get(name)?.then(send, send) ?? send();
     this.#latest.set(name, sent);
@@ -78,10 +65,7 @@ export class Timers {
   }
 
   async #send(changes: Change[]): Promise<undefined[]> {
-    await sendTimers(
-      changes.map((change) => change.operation),
-      (operations) => this.http.send("POST", "/api/v1/timers", JSON.stringify({ operations }), { accepts: hasField("results") }),
-    );
+    await this.http.send("POST", "/api/v1/timers", `{"operations":${jsonArray(changes)}}`, { accepts: hasField("results") });
     return changes.map(() => undefined);
   }
 }

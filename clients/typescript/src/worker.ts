@@ -8,7 +8,7 @@ import type { Drain } from "./drain.js";
 import { UnavailableError } from "./errors.js";
 import type { Handler } from "./handler.js";
 import type { Http } from "./http.js";
-import { hasRepeatedIds, type Delivery, type Lane } from "./lease.js";
+import type { Delivery, Lane } from "./lease.js";
 import { BATCH_MAX, Pace } from "./pace.js";
 import { POLL_MS, Pops, type Pop } from "./pops.js";
 import { Postponements } from "./postponements.js";
@@ -124,7 +124,7 @@ export class Worker implements WorkerContext {
   #demand(): number {
     const { batch } = this.settings;
     if (this.#acks.unconfirmed > UNCONFIRMED_ACKS_MAX) return 0;
-    if (batch && this.#pace.singles === 0) return this.#freeSlots && Math.max(batch.size - this.#backlog.jobs, 0);
+    if (batch) return this.#freeSlots && Math.max(batch.size - this.#backlog.jobs, 0);
     return this.#pace.batch(this.#freeSlots, this.#backlog.jobs);
   }
 
@@ -149,7 +149,7 @@ export class Worker implements WorkerContext {
       endPop?.(popped !== undefined);
       if (this.drain?.isEmpty(this)) {
         if (await this.#awaitOthers(this.drain)) return true;
-      } else if (!popped?.isUsable) await this.#afterEmptyPop();
+      } else if (!popped) await this.#afterEmptyPop();
     }
   }
 
@@ -166,18 +166,16 @@ export class Worker implements WorkerContext {
     await this.#until(() => this.stopping || this.drain?.isIdle === true, clock.now() + POLL_PAUSE_MS);
   }
 
-  #accept({ lease, deliveries, isUsable }: Pop): void {
+  #accept({ lease, deliveries }: Pop): void {
     const lanes = lease.split(deliveries);
-    const ambiguous = hasRepeatedIds(deliveries);
     this.#measureStall(lease.receivedAt);
     // The response may have lain unread while the lease expired. Its jobs then start only after a renewal has succeeded.
     if (this.#stallMs > lease.durationMs / 2) lease.renewAt = -Infinity;
     this.#renewals.add(lease);
-    this.#backlog.flush = lease.ordered && this.#pace.singles > 0;
+    this.#backlog.flush = false;
     this.#pace.ordered = lease.ordered;
-    this.#pace.singles = ambiguous ? deliveries.length : Math.max(this.#pace.singles - 1, 0);
     for (const lane of lanes) {
-      if (ambiguous || !isUsable || this.stopping || this.#postponements.covers(lane)) {
+      if (this.stopping || this.#postponements.covers(lane)) {
         lease.users--;
         this.#handBack([lane]);
       } else this.#backlog.add(lane);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Backlog, WAIT_MAX_MS } from "../dist/backlog.js";
-import { hasRepeatedIds, isLost, Lease } from "../dist/lease.js";
+import { isLost, Lease } from "../dist/lease.js";
 
 /** The name "b2" stands for offset 2 of partition b. */
 const deliveries = (names) => names.split(" ").map((name) => ({ transactionId: name[1], partitionId: name[0], offset: Number(name[1]) }));
@@ -17,10 +17,6 @@ function backlogOf(lanes, batch) {
 test("an ordered pop has a lane per partition, and an unordered one per job", () => {
   assert.deepEqual(namesOf(pop("a1 b1 a2")), ["a1 a2", "b1"]);
   assert.deepEqual(namesOf(pop("a1 b1 a2", { ordered: false })), ["a1", "b1", "a2"]);
-});
-
-test("an id is ambiguous only within its partition", () => {
-  assert.deepEqual(["a1 b1", "a1 b1 a1"].map(deliveries).map(hasRepeatedIds), [false, true]);
 });
 
 test("a renewal counts from its request, and a slow one leaves time to start jobs", () => {

@@ -36,7 +36,3 @@ test("after a reset, a pop takes jobs only for free slots", () => {
   pace.reset();
   assert.deepEqual([pace.batch(0, 0), pace.batch(2, 0)], [0, 2]);
 });
-
-test("repeated ids are popped one at a time", () => {
-  assert.equal(Object.assign(paceAfter(500, 0, true), { singles: 2 }).batch(4, 0), 1);
-});

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import contextvars
 import enum
-import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -183,21 +182,6 @@ def keyed_jobs_share_requests_and_keep_their_date(t):
     equal([number for number, outcome in enumerate(outcomes) if isinstance(outcome, Exception)], [7])
     rows = admin.request("GET", f"/api/v1/timers/{t.name}")["rows"]
     equal(([datetime.fromisoformat(row["deliverAt"]) for row in rows], len(gateway.seen("timers")) < 40), ([date] * 40, True))
-
-
-@trial
-def an_old_broker_gets_a_delay_instead_of_a_date(t):
-    async def handle(job):
-        await result(job.ack_and_push(t.queue.message(1, key="next", run_at=tomorrow)))
-
-    gateway, tomorrow = t.gateway(), datetime.now(UTC) + timedelta(days=1)
-    for route in ("timers", "transaction"):
-        gateway.faults[route].append(respond(400, {"error": "deliverAt is set by the broker and must not be in the request"}))
-    t.call(t.queue.push(1, key="first", run_at=tomorrow))
-    t.push("a")
-    t.complete(handle)
-    equal(["deliverAt" in json.dumps(one.body) for one in gateway.seen("timers") + gateway.seen("transaction")], [True, False] * 2)
-    equal([row["timerKey"] for row in admin.request("GET", f"/api/v1/timers/{t.name}")["rows"]], ["first", "next"])
 
 
 @on_both_kinds

@@ -1,10 +1,9 @@
-"""Trouble that passes, older brokers, and the ways to reach a broker."""
+"""Trouble that passes, and the ways to reach a broker."""
 
 import asyncio
 import base64
 import contextlib
 import contextvars
-import json
 import math
 import os
 import socket
@@ -16,22 +15,13 @@ import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
-from bench import PORT, TIMEOUT, admin, equal, logged, on_both_kinds, raises, trial, until
+from bench import PORT, TIMEOUT, admin, equal, logged, raises, trial, until
 from gateway import respond, unavailable
-from regent_client import RegentError, UnavailableError
+from regent_client import UnavailableError
 
 
 def page(status):
     return lambda _forward: (status, 0, b"<h1>Back soon</h1>")
-
-
-def without_details(forward):
-    status, _, content = forward()
-    popped = json.loads(content)
-    del popped["ordered"]
-    for message in popped["messages"]:
-        del message["offset"], message["attempt"], message["failures"]
-    return respond(status, popped)(forward)
 
 
 @trial
@@ -121,27 +111,10 @@ def a_password_is_sent_and_never_shown(t):
     equal(base64.b64decode(gateway.exchanges[0].authorization.split()[1]), b"shop:open/sesame")
 
 
-@on_both_kinds
-def an_old_broker_is_named_unless_a_new_one_was_met(t):
-    gateway = t.gateway()
-    gateway.faults["pop"] += [without_details, lambda forward: forward(), without_details]
-    t.push("a1", "a2")
-    with raises(RegentError, "needs Regent 0.6.0"):
-        t.work().result(TIMEOUT)
-    equal(t.seen, [])
-    t.complete()
-    equal((sorted(t.seen), t.has_logged("older than")), (["a1", "a2"], True))
-
-
 @trial
-def an_old_broker_ignores_no_limit_silently(t):
-    ignored = ["labelsFromName", "maxRatePerPartition", "priority"]
-    body = {"options": {}, "ignored": ignored, "warnings": [f"{name} is unknown and was ignored" for name in ignored]}
-    t.gateway().faults["configure"] += [respond(200, body)] * 2
-    t.call(t.queue.declare(priority=1, max_rate_per_partition=0))
-    equal((t.has_logged("priority needs Regent 0.6.0"), t.has_logged("labelsFromName")), (True, False))
-    with raises(RegentError, "max_rate_per_partition needs Regent 0.6.0"):
-        t.call(t.queue.declare(max_rate_per_partition=0.5))
+def an_option_that_the_broker_ignores_is_logged(t):
+    t.call(t.queue.declare(retry_limit=1, max_jobs_per_moon=2))
+    equal(t.has_logged("maxJobsPerMoon is unknown and was ignored"), True)
 
 
 def relay(t, host, greet):

@@ -28,6 +28,22 @@ def a_retry_waits_and_counts_only_its_own_job(t):
 
 
 @on_both_kinds
+def jobs_with_the_same_id_share_a_batch_and_have_their_own_outcomes(t):
+    async def handle(jobs):
+        t.seen.append([job.data for job in jobs])
+        for job in jobs:
+            if job.data == 3:
+                job.fail(DeadLetter("hopeless"))
+
+    t.declare(dedup_window_seconds=0)
+    for data in (1, 2, 3, 4):
+        t.call(t.queue.push(data, id="same"))
+    t.complete(handle, size=4, wait=0)
+    dead = admin.request("GET", f"/api/v1/dlq?queue={t.name}")["messages"]
+    equal((t.seen, [letter["data"] for letter in dead]), ([[1, 2, 3, 4], *[[4]] * t.ordered], [3]))
+
+
+@on_both_kinds
 def a_hung_handler_fails_and_cannot_ack(t):
     async def handle(job):
         if job.id == "a1":

@@ -46,9 +46,9 @@ class Halves(ConsumerTest):
         self.holding("ab", timeout_seconds=1).take(0)
         self.assertEqual(sorted(self.acks(2)), [("a", "failed", True), ("b", "failed", True)])
 
-    def test_only_jobs_that_are_known_to_have_retries_run_again(self):
+    def test_only_jobs_that_have_retries_run_again(self):
         messages = [{**one, "queue": "mail.bulk"} for one in deliveries(*"abc")]
-        messages[0]["retryLimit"], messages[1]["retryLimit"] = 0, 3
+        messages[1]["retryLimit"] = 3
         self.after_pop(NAMESPACE, messages, size=3)
         self.call(OSError())
         self.assertEqual((sorted(self.acks(0)), self.call()), ([("a", "failed", True), ("c", "failed", True)], ["b"]))

@@ -22,11 +22,16 @@ from regent_client.testing import capture_pushes, make_job
 
 logging.disable()
 QUEUE, NAMESPACE = Source("queue", "q"), Source("namespace", "mail")
+FIRST_DELIVERY = {"attempt": 1, "failures": 0, "retryLimit": 0, "data": None}
+
+
+def popped(lease_id, messages, ordered=False):
+    return {"leaseId": lease_id, "ordered": ordered, "retryLimit": 0, "messages": messages}
 
 
 def deliveries(*names):
     return [
-        {"id": name, "transactionId": name, "partition": name[0], "partitionId": name[0], "offset": offset, "attempt": 1, "data": None}
+        {"id": name, "transactionId": name, "partition": name[0], "partitionId": name[0], "offset": offset, **FIRST_DELIVERY}
         for offset, name in enumerate(names)
     ]
 
@@ -80,9 +85,9 @@ class ConsumerTest(unittest.TestCase):
         return self.after_pop(QUEUE, deliveries(*names), **options)
 
     def after_pop(self, source, messages, ordered=True, **options):
-        api = Api(["http://127.0.0.1:1", "http://127.0.0.1:2"])
+        api = Api("http://127.0.0.1")
         self.consumer = Consumer(api, Plan.of(source, Codec(), print, options, "size" in options), BaseJob, 0)
-        self.consumer.exchanges(0)[0].done({"leaseId": "l", "ordered": ordered, "messages": messages}, 0)
+        self.consumer.exchanges(0)[0].done(popped("l", messages, ordered), 0)
         return self.consumer
 
     def acks(self, now, code=None):
@@ -208,12 +213,12 @@ class Postponing(ConsumerTest):
         consumer.finish(run, RetryLater(30, whole_partition=True), 0)
         (pause,) = consumer.exchanges(0)
         self.assertRegex(next(pause.steps).path, "/queues/q/partitions/a/pause$")
-        pop.done({"leaseId": "late", "ordered": False, "messages": deliveries("a3")}, 0)
+        pop.done(popped("late", deliveries("a3")), 0)
         (pop,) = consumer.exchanges(0)
         self.assertIn("/pop/", next(pop.steps).path)
         pause.done(None, 0)
         # This pop began before the pause was stored.
-        pop.done({"leaseId": "later", "ordered": False, "messages": deliveries("a4")}, 0)
+        pop.done(popped("later", deliveries("a4")), 0)
         self.assertEqual((consumer.take(0).jobs[0].id, consumer.take(0)), ("b", None))
         self.assertEqual(self.acks(0), [("a1", "retry", True), *((name, "retry", False) for name in ("a2", "a3", "a4"))])
 
@@ -225,12 +230,6 @@ class Namespaces(ConsumerTest):
     def holding(self, names, **options):
         return self.after_pop(NAMESPACE, [{**one, "queue": "mail.bulk"} for one in deliveries(*names)], **options)
 
-    def test_until_empty_stops_at_a_later_job_without_its_queue(self):
-        consumer = self.holding("a", concurrency=3, until_empty=True)
-        consumer.take(0)
-        consumer.exchanges(0)[0].done({"leaseId": "old", "messages": deliveries("b")}, 0)
-        self.assertIn("too old", str(consumer.failure))
-
     def test_slow_prefetched_jobs_soon_make_way(self):
         self.assertEqual(self.holding("ab", ordered=False).take(0).jobs[0].queue, "mail.bulk")
         self.assertEqual((self.acks(0.2), self.acks(0.3)), ([], [("b", "retry", False)]))
@@ -241,7 +240,7 @@ class Namespaces(ConsumerTest):
         for _ in range(100):
             consumer._pace.record(0)
         young = {**deliveries("g")[0], "queue": "mail.bulk"}
-        consumer.exchanges(0)[0].done({"leaseId": "young", "ordered": False, "messages": [young]}, 0.2)
+        consumer.exchanges(0)[0].done(popped("young", [young]), 0.2)
         self.assertEqual(self.acks(0.3), [("f", "retry", False), ("g", "retry", False)])
         self.assertEqual(consumer._pace.batch(1, 0), 1)
 
@@ -264,16 +263,12 @@ class Namespaces(ConsumerTest):
             consumer.finish(run, None, 0.3)
             self.assertEqual(self.acks(0.3)[1:], handed_back)
 
-    def test_a_first_job_without_its_queue_names_the_old_broker(self):
-        self.assertIn("too old", str(self.after_pop(NAMESPACE, deliveries("a")).failure))
-
-    def test_a_later_job_without_its_queue_is_handed_back(self):
+    def test_a_broker_that_is_too_old_stops_a_worker_that_has_met_a_newer_one(self):
         consumer = self.holding("a", concurrency=3)
         consumer.take(0)
-        consumer.exchanges(0)[0].done({"leaseId": "old", "messages": deliveries("b1", "b2")}, 0)
-        self.assertEqual((consumer.take(0), consumer.failure), (None, None))
-        self.assertEqual(self.acks(0), [("b1", "retry", False), ("b2", "retry", False)])
-        self.assertEqual(next(consumer.exchanges(1)[0].steps).broker.port, 2)
+        consumer.exchanges(0)[0].done({"leaseId": "old", "ordered": True, "messages": deliveries("b1", "b2")}, 0)
+        self.assertIn("too old", str(consumer.failure))
+        self.assertEqual((consumer.take(0), self.acks(0)), (None, [("b1", "retry", False)]))
 
     def test_bad_input_is_named(self):
         regent = Regent("http://127.0.0.1")
@@ -306,24 +301,15 @@ class Pushes(unittest.TestCase):
         for size, count in ((1, 5), (BATCH_BYTES // 3, 2), (2 * BATCH_BYTES, 1)):
             self.assertEqual(len(next_batch(deque([Push([Message("q", "x" * size)], 1)] * 5))), count)
 
-    def test_a_refused_wait_fails_only_its_own_call(self):
-        old = "items[0].headers.queen-wait cannot be set: names that start with queen- are reserved for the broker"
-        for status, error, expected in ((400, old, "wait_for_earlier needs Regent 0.6.0"), (409, "upgrade the broker", "upgrade")):
-            plain, waiting = batch = [Push([Message("q", 1, wait_for_earlier=waits)], 1) for waits in (False, True)]
-            steps, response = send_batch(Api("http://127.0.0.1"), batch), None
-            with contextlib.suppress(StopIteration):
-                while request := steps.send(response):
-                    refusal = Response(status, "", "", json.dumps({"error": error}))
-                    response = refusal if b"queen-wait" in request.body else Response(201, "", "", '[{"status": "queued"}]')
-            self.assertEqual(plain.outcome, [{"status": "queued"}])
-            self.assertRaisesRegex(RequestError, expected, waiting.results)
-
-    def test_a_database_that_refuses_the_wait_is_called_too_old(self):
-        connection = mock.Mock(["execute"])
-        connection.execute.side_effect = OSError("options.headers.queen-wait: names that start with queen- are reserved")
-        with self.assertRaises(OSError) as raised:
-            Regent("http://127.0.0.1").queue("q").push(1, wait_for_earlier=True, connection=connection)
-        self.assertIn("too old", raised.exception.__notes__[0])
+    def test_a_refused_message_fails_only_its_own_call(self):
+        valid, invalid = batch = [Push([Message("q", data)], 1) for data in ("fine", "refuse me")]
+        steps, response = send_batch(Api("http://127.0.0.1"), batch), None
+        with contextlib.suppress(StopIteration):
+            while request := steps.send(response):
+                refusal = Response(400, "", "", '{"error": "an item is invalid"}')
+                response = refusal if b"refuse me" in request.body else Response(201, "", "", '[{"status": "queued"}]')
+        self.assertEqual(valid.outcome, [{"status": "queued"}])
+        self.assertRaisesRegex(RequestError, "an item is invalid", invalid.results)
 
     def test_passing_headers_on_passes_no_wait(self):
         regent = Regent("http://127.0.0.1")

@@ -84,15 +84,4 @@ describe("later jobs", { concurrency: true }, () => {
     await s.queue.pushMany(numbers.map((data) => ({ data, key: `k${(data * 7) % 30}`, delayMs: 50 })));
     assert.deepEqual((await s.receive(30)).map((job) => job.data), numbers);
   });
-
-  scenario("a broker of 0.6.0, which refuses a timer's date, gets a delay", async (s) => {
-    const refusal = [400, '{"error": "deliverAt is set by the broker and must not be in the request"}', "application/json"];
-    const runAt = new Date(Date.now() + HOUR.delayMs);
-    await s.proxy(({ body }) => (body.timers ?? body.operations)?.some((timer) => timer.deliverAt) && refusal);
-    await s.queue.push(1, { key: "pushed", runAt });
-    await s.push("a");
-    s.work((job) => job.ackAndPush(s.queue.message(2, { key: "forwarded", runAt })));
-    await s.settle();
-    assert.deepEqual((await timers(s)).map((timer) => Math.abs(Date.parse(timer.deliverAt) - runAt) < 60_000), [true, true]);
-  });
 });

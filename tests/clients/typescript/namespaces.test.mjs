@@ -82,17 +82,6 @@ describe("namespaces", { concurrency: true }, () => {
     await s.until(async () => runs > 1 && (await pending(urgent)) === 0);
   });
 
-  onBothKinds("a worker that meets an older broker hands its jobs back, and moves to the next broker", async (s) => {
-    const { bulk } = await declareBoth(s);
-    const runs = [];
-    const old = await s.proxy((request) => void (runs.length > 0 && (request.path = request.path.replace("details=true", ""))));
-    s.connect({ url: [old, process.env.REGENT_URL] });
-    await bulk.pushMany([1, 2, 3].map((data) => ({ data })));
-    s.regent.namespace(s.name).work((job) => runs.push(job.data), s.options());
-    await s.until(() => runs.length >= 3);
-    assert.deepEqual([runs.sort(), s.warned(/0\.6\.0/)], [[1, 2, 3], 1]);
-  });
-
   scenario("a missing name, newestOnly, a limit that is NaN and an infinite priority are refused", async (s) => {
     for (const name of ["", undefined]) assert.throws(() => s.regent.namespace(name), /needs a name/);
     await assert.rejects(s.regent.namespace(s.name).work(never, s.options({ newestOnly: true })), /single queue/);

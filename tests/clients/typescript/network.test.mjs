@@ -3,7 +3,7 @@ import { execFileSync } from "node:child_process";
 import { Agent } from "node:https";
 import { describe } from "node:test";
 import { inspect } from "node:util";
-import { never, onBothKinds, scenario, transaction } from "./scenario.mjs";
+import { never, onBothKinds, scenario } from "./scenario.mjs";
 
 const PAGES = [
   [404, "404 page not found"],
@@ -15,9 +15,6 @@ const PAGES = [
   [302, ""],
   [403, "<h1>Closed for maintenance</h1>"],
 ];
-
-/** A broker before 0.6.0 ignores this parameter. */
-const dropDetails = (request) => void (request.path = request.path.replace("details=true", ""));
 
 describe("the network", { concurrency: true }, () => {
   for (const page of PAGES) {
@@ -110,31 +107,17 @@ describe("the network", { concurrency: true }, () => {
     assert.equal((await s.receive(4))[0].data, "é");
   });
 
-  scenario("a follow-up that is refused during a rolling upgrade fails no other push of its request", async (s) => {
-    await s.proxy(({ body }) => body.items.some((item) => item.headers) && [409, '{"error": "upgrade the broker"}', "application/json"]);
-    const [plain, followUp] = await Promise.allSettled([s.queue.push(1), s.queue.push(2, { waitForEarlier: true })]);
-    assert.deepEqual([plain.value?.status, followUp.reason?.status], ["queued", 409]);
+  scenario("an option that the broker ignores is logged", async (s) => {
+    await s.queue.declare({ retryLimit: 1, maxJobsPerMoon: 2 });
+    assert.equal(s.warned(/maxJobsPerMoon is unknown and was ignored/), 1);
   });
 
-  scenario("an older database's refusal of a follow-up names the version", async (s) => {
-    const cause = new Error("queen.push: options.headers.queen-wait: names that start with queen- are reserved");
-    const connection = { query: () => Promise.reject(cause) };
-    await assert.rejects(s.queue.push(1, { waitForEarlier: true, connection }), { message: /waitForEarlier needs Regent 0\.6\.0/, cause });
-  });
-
-  onBothKinds("a worker refuses a broker that is too old, and hands its jobs back", async (s) => {
-    await s.proxy(dropDetails);
-    await s.push("a1", "a2", "b");
-    await assert.rejects(s.work(never, { concurrency: 3 }), /needs Regent 0\.6\.0/);
+  onBothKinds("a broker that is too old stops a worker that has met a newer one", async (s) => {
+    const runs = [];
+    await s.proxy((request) => void (runs.length > 0 && (request.path = request.path.replace("details=true", ""))));
+    await s.push("a1", "b1", "c1");
+    await assert.rejects(s.work((job) => runs.push(job.id)), /needs Regent 0\.7\.0 or newer/);
     s.connect();
-    assert.equal((await s.receive(3)).length, 3);
-  });
-
-  onBothKinds("a worker that meets an older broker during a rolling upgrade goes on", async (s) => {
-    await s.proxy((request) => s.seen("pop").length > 1 && dropDetails(request));
-    await s.push("a1", "a2", "a3");
-    s.work((job) => transaction((client) => job.ack(client)));
-    await s.settle();
-    assert.equal(s.warned(/0\.6\.0/), 1);
+    assert.deepEqual([runs.length, (await s.receive(2)).length], [1, 2]);
   });
 });

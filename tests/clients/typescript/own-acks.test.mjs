@@ -1,7 +1,31 @@
 import assert from "node:assert/strict";
 import { describe } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
+import { DeadLetter } from "regent-client";
+import { admin, onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
+
+describe("jobs with the same id", { concurrency: true }, () => {
+  const ways = { returning: () => {}, SQL: (job) => transaction((client) => job.ack(client)), ackAndPush: (job) => job.ackAndPush() };
+  for (const [way, complete] of Object.entries(ways)) {
+    onBothKinds(`they run from one pop, and each has its own outcome (${way})`, async (s) => {
+      const runs = [];
+      const handle = async (job) => {
+        runs.push(job.data);
+        if (job.data === 2 && job.failures === 0) throw new Error("once");
+        if (job.data === 4) throw new DeadLetter("hopeless");
+        await complete(job);
+      };
+      await s.proxy();
+      await s.queue.declare({ dedupWindowSeconds: 0 });
+      for (const data of [1, 2, 3, 4, 5, 6]) await s.queue.push(data, { id: "same" });
+      s.work(handle, { concurrency: 6 });
+      await s.settle({ same: /hopeless/ });
+      const { messages } = await admin.request("GET", `/api/v1/dlq?queue=${s.name}`);
+      const handedBack = s.acks.filter((ack) => ack.offset === 0 && ack.started === false);
+      assert.deepEqual([runs.sort(), messages[0].data, handedBack], [[1, 2, 2, 3, 4, 5, 6], 4, []]);
+    });
+  }
+});
 
 describe("acks from SQL", { concurrency: true }, () => {
   onBothKinds("jobs of one pop all commit after the hashes of their ids are gone", async (s) => {

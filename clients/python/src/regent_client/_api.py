@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from ._address import Broker
 from ._clock import monotonic
-from ._errors import AuthError, RegentError, RequestError, TokenError, TooLargeError, UnavailableError, old_broker_hint
+from ._errors import AuthError, RegentError, RequestError, TokenError, TooLargeError, UnavailableError
 from ._log import log
 from ._message import T
 
@@ -156,10 +156,6 @@ class Api:
             yield delay
             backoff = min(2 * backoff, BACKOFF_MAX)
 
-    def move_workers(self) -> None:
-        """Sends the next requests of workers to another broker, if there is one."""
-        self._current["work"] = (self._current["work"] + 1) % len(self._brokers)
-
     def _headers_for(self, broker: Broker) -> dict[str, str]:
         try:
             token = self._token() if callable(self._token) else self._token
@@ -183,8 +179,7 @@ def _interpret(request: Request, response: Response | Exception | None, read: Ca
         reason = f"no response within {request.seconds:.1f} s" if isinstance(response, TimeoutError) else response
         raise UnavailableError(f"{request}: {reason}") from response
     if response.status >= 300:
-        text = response.text[:1000]
-        raise _error_for(response, f"{request}: HTTP {response.status}: {old_broker_hint(text) or text}", purpose)
+        raise _error_for(response, f"{request}: HTTP {response.status}: {response.text[:1000]}", purpose)
     try:
         return read(response)
     except (ValueError, LookupError, TypeError, RecursionError) as error:

@@ -9,20 +9,12 @@ from urllib.parse import quote
 
 from ._api import Api, Steps, read_any, read_object
 from ._codec import Codec, Dump, Parse
-from ._errors import RequestError, too_old_for
 from ._json import Json, encode
 from ._log import log
 from ._message import Message, MessageOptions, PushResult, T, key_of, milliseconds, timer
 from ._receipts import Receipts
 from ._values import Name, plain, switch
 from ._work.options import Plan, Source, SourceKind
-
-# A broker before 0.6.0 ignores these queue options.
-NEW_OPTIONS = {
-    "max_concurrency_per_partition": "maxConcurrencyPerPartition",
-    "max_rate_per_partition": "maxRatePerPartition",
-    "priority": "priority",
-}
 
 
 class ClientOptions(TypedDict, total=False):
@@ -124,12 +116,8 @@ class BaseQueue(BaseSource[T]):
         if self._client._capture is not None:
             return
         result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
-        ignored = [name for name, sent in NEW_OPTIONS.items() if named.get(sent) and sent in result.get("ignored", ())]
-        # A broker before 0.6.0 warns about this field, which the application did not send.
-        warnings = [warning for warning in result.get("warnings", ()) if not warning.startswith("labelsFromName")]
-        if limits := [name for name in ignored if name != "priority"]:
-            raise RequestError(f"queue {self.name}: {too_old_for(limits[0])}", 409)
-        for warning in (*warnings, *map(too_old_for, ignored)):
+        # The broker warns about each option that it has ignored.
+        for warning in result.get("warnings", ()):
             log.warning("queue %s: %s", self.name, warning)
 
     def _schedule(self, name: Name, cron: str, data: T, *, time_zone: str = "UTC", **options: Any) -> list[Json]:

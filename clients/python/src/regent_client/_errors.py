@@ -1,8 +1,7 @@
-import re
 from collections.abc import Sequence
 from datetime import timedelta
 
-from ._message import WAIT, PushResult, milliseconds
+from ._message import PushResult, milliseconds
 from ._values import switch
 
 
@@ -83,12 +82,3 @@ class RetryLater(Exception):
 
 class DeadLetter(Exception):
     """Raise this in a handler to make the job a dead letter immediately."""
-
-
-def too_old_for(feature: str) -> str:
-    return f"the broker is too old: {feature} needs Regent 0.6.0 or newer"
-
-
-def old_broker_hint(refusal: str) -> str | None:
-    """Explains the error with which a broker or a database before 0.6.0 refuses a job that waits."""
-    return too_old_for("wait_for_earlier") if re.search(f"{WAIT}(:| cannot be set:) names that start with", refusal) else None

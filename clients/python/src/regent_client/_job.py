@@ -10,7 +10,6 @@ from ._clock import monotonic
 from ._errors import TransactionError
 from ._json import Json, encode
 from ._message import ORIGINAL_ID, Message, T, timers, without_wait
-from ._pushes import with_dates_if_known
 from ._receipts import Receipts
 
 TURN_SECONDS = 0.01
@@ -43,12 +42,12 @@ class BaseJob(Generic[T]):
         self.id: str = self.headers.get(ORIGINAL_ID, delivery["transactionId"])
         """The id that the producer gave, also after a replay."""
         self.partition: str = delivery["partition"]
-        self.attempt: int = delivery.get("attempt") or delivery["deliveryAttempt"]
+        self.attempt: int = delivery["attempt"]
         """Counts from 1, and omits deliveries in which the job is known not to have started."""
-        self.failures: int = delivery.get("failures", 0)
+        self.failures: int = delivery["failures"]
         """How many retries the job has used up."""
-        self.is_last_attempt: bool | None = self.failures >= delivery["retryLimit"] if "retryLimit" in delivery else None
-        """Whether the job has no retry left. It is None with a broker of 0.6.0, which does not report the limit."""
+        self.is_last_attempt: bool = self.failures >= delivery["retryLimit"]
+        """Whether the job has no retry left."""
         self.dead_letters_before: int = delivery.get("deadLettersBefore", 0)
         """With `wait_for_earlier`, how many earlier jobs of the partition are dead letters of this group, up to 10,000. Otherwise 0."""
         self.error: BaseException | None = None
@@ -87,7 +86,7 @@ class BaseJob(Generic[T]):
 
     def _sql_ack(self) -> _sql.Statement:
         previous = self._previous
-        if not ((previous or self._next) and "offset" in self._delivery):
+        if not (previous or self._next):
             return _sql.ack(self._delivery)
         delivery, transaction = (previous._delivery, previous._transaction) if previous else (None, None)
         return _sql.ack_after(self._delivery, delivery, transaction, is_last=not self._next)
@@ -114,15 +113,12 @@ class BaseJob(Generic[T]):
         self._ack_call = "returned"
 
     def _ack_and_push(self, api: Api, messages: Sequence[Message[Any]]) -> Steps[None]:
-        ack = {name: self._delivery[name] for name in ACK_FIELDS if name in self._delivery}
+        ack = {name: self._delivery[name] for name in ACK_FIELDS}
         pushes = [{"type": "push", **message.item} for message in messages if "timerKey" not in message.item]
-
-        def send(keyed: list[Json]) -> Steps[Any]:
-            body = encode({"operations": [{"type": "ack", **ack}, *pushes], **({"timers": keyed} if keyed else {})})
-            yield from self._begin_ack("sent")
-            return (yield from api.send("POST", "/api/v1/transaction", body, read_object("success"), "work"))
-
-        result = yield from with_dates_if_known(timers(messages), send)
+        keyed = timers(messages)
+        body = encode({"operations": [{"type": "ack", **ack}, *pushes], **({"timers": keyed} if keyed else {})})
+        yield from self._begin_ack("sent")
+        result = yield from api.send("POST", "/api/v1/transaction", body, read_object("success"), "work")
         if not result["success"]:
             self._pushed_a_duplicate = result["reason"] == "duplicate"
             raise TransactionError(result["error"], result["reason"])

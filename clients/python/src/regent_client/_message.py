@@ -106,23 +106,12 @@ def without_wait(headers: Mapping[str, str]) -> Mapping[str, str]:
 def timers(messages: Sequence[Message[Any]]) -> list[Json]:
     """The timer operations for the messages that have a key. Of several with the same key, the last one counts."""
     latest = {(one.item["queue"], one.item["timerKey"]): one.item for one in messages if "timerKey" in one.item}
-    return [{**timer(item), "delayMs": _delay_ms(item)} for item in latest.values()]
+    return list(map(timer, latest.values()))
 
 
 def timer(item: Json) -> Json:
-    kept: Json = {name: item[name] for name in ("queue", "timerKey", "partition", "headers", "deliverAt") if name in item}
+    kept: Json = {name: item[name] for name in ("queue", "timerKey", "partition", "headers", "delayMs", "deliverAt") if name in item}
     return {"op": "schedule", "txn": item["transactionId"], "payload": base64.b64encode(encode(item["payload"]).encode()).decode(), **kept}
-
-
-def without_date(operation: Json) -> Json:
-    """The timer operation for an older broker. The delay is measured again, because the operation may have waited for its turn."""
-    if "deliverAt" not in operation:
-        return operation
-    return {**{name: value for name, value in operation.items() if name != "deliverAt"}, "delayMs": _delay_ms(operation)}
-
-
-def _delay_ms(item: Json) -> int:
-    return max(0, milliseconds(datetime.fromisoformat(item["deliverAt"]) - datetime.now(UTC)) if "deliverAt" in item else item["delayMs"])
 
 
 def key_of(key: Name, option: str = "key") -> str:

@@ -5,7 +5,7 @@ So have cancellations, which the broker accepts while scheduling is paused or ov
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -13,11 +13,9 @@ from ._api import Api, Steps, read_object, read_rows
 from ._clock import monotonic
 from ._errors import PushError, RequestError, UnavailableError
 from ._json import Json, encode, fitting
-from ._message import Message, PushResult, without_date
+from ._message import Message, PushResult
 
 TIMERS_PER_REQUEST = 100
-# With this text, a broker of 0.6.0 or older refuses a timer that has a date. It needs `delayMs` alone.
-NO_DATES = "deliverAt is set by the broker"
 
 
 class Call:
@@ -135,7 +133,7 @@ def send_batch(api: Api, batch: list[Call]) -> Steps[None]:
             call.outcome = list(islice(rows, call.count))
     except Exception as error:
         # A single timer can also cause a 403, for example by being too far ahead.
-        if len(batch) > 1 and isinstance(error, RequestError) and (error.status in (400, 409, 413) or (operations and error.status == 403)):
+        if len(batch) > 1 and isinstance(error, RequestError) and (error.status in (400, 413) or (operations and error.status == 403)):
             # Nothing was stored. Halving finds the calls that caused the error, so that only those fail.
             yield from send_batch(api, batch[: len(batch) // 2])
             yield from send_batch(api, batch[len(batch) // 2 :])
@@ -144,22 +142,10 @@ def send_batch(api: Api, batch: list[Call]) -> Steps[None]:
                 call.outcome = error
 
 
-def with_dates_if_known(operations: list[Json], send: Callable[[list[Json]], Steps[Any]]) -> Steps[Any]:
-    try:
-        return (yield from send(operations))
-    except RequestError as error:
-        if NO_DATES not in str(error):
-            raise
-    return (yield from send(list(map(without_date, operations))))
-
-
 def _send_pushes(api: Api, batch: list[Call]) -> Steps[Any]:
     body, read = f'{{"items":[{",".join([call.json for call in batch])}]}}', read_rows(sum(call.count for call in batch), "status")
     return api.send("POST", "/api/v1/push", body, read, "push")
 
 
 def _send_timers(api: Api, operations: list[Json]) -> Steps[Any]:
-    def send(sent: list[Json]) -> Steps[Any]:
-        return api.send("POST", "/api/v1/timers", encode({"operations": sent}), read_object("results"))
-
-    return (yield from with_dates_if_known(operations, send))["results"]
+    return (yield from api.send("POST", "/api/v1/timers", encode({"operations": operations}), read_object("results")))["results"]

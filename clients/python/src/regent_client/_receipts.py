@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from . import _drivers
-from ._errors import TransactionError, old_broker_hint
+from ._errors import TransactionError
 from ._log import log
 from ._sql import Statement
 
@@ -55,7 +55,7 @@ class Receipts:
         problem = f"the {name} returned no row, so the statement may not have run; its execute should return the cursor or the rows"
         if self._is_strict or statement.has_result:
             raise TypeError(problem)
-        # Adapters and mocks for earlier releases did not have to return anything.
+        # An adapter or a mock may return nothing.
         if name not in self._warned:
             self._warned.add(name)
             log.warning("%s", problem)
@@ -76,7 +76,6 @@ def _find(result: Any, depth: int = DEPTH_MAX) -> str | None:
 def _explained() -> Iterator[None]:
     try:
         yield
-    except Exception as error:
-        if hint := _drivers.SUPPORTED if isinstance(error, TypeError) else old_broker_hint(str(error)):
-            error.add_note(hint)
+    except TypeError as error:
+        error.add_note(_drivers.SUPPORTED)
         raise

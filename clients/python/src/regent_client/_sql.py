@@ -55,12 +55,8 @@ def cancel(queue: str, key: str) -> Statement:
 
 
 def ack(delivery: Json) -> Statement:
-    if "offset" in delivery:
-        row = [delivery["leaseId"], delivery["partitionId"], delivery["offset"]]
-        return _for_each("queen.ack_offset(m->>0, m->>1, CAST(m->>2 AS bigint))", [row])
-    # During a rolling upgrade, a broker of 0.5.0 may have delivered the job.
-    row = [delivery["leaseId"], delivery["transactionId"], delivery["partitionId"]]
-    return _for_each("queen.ack(m->>0, m->>1, partition_id => m->>2)", [row])
+    row = [delivery["leaseId"], delivery["partitionId"], delivery["offset"]]
+    return _for_each("queen.ack_offset(m->>0, m->>1, CAST(m->>2 AS bigint))", [row])
 
 
 def ack_after(delivery: Json, previous: Json | None, transaction: str | None, is_last: bool) -> Statement:

@@ -10,7 +10,7 @@ from uuid import UUID
 from ._json import encode
 
 Name = str | int | UUID | Enum
-# Earlier releases took every string as true, which was right for these.
+# Any other text is refused, because one such as "false", from an environment variable, would turn the option on.
 TRUE_TEXTS = ("true", "1", "yes", "on")
 
 

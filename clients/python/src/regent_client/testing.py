@@ -121,7 +121,8 @@ def _fill(job: BaseJob[T], data: T, fields: _JobFields) -> None:
     if unknown := fields.keys() - _JobFields.__annotations__.keys():
         raise TypeError(f"a job has no field {min(unknown)}")
     named = {"transactionId": fields.get("id", str(uuid.uuid4())), "createdAt": fields.get("created_at", datetime.now(UTC)).isoformat()}
-    BaseJob.__init__(job, fields.get("queue", "test"), {"data": data, "partition": "Default", "deliveryAttempt": 1, **fields, **named})
+    delivery = {"data": data, "partition": "Default", "attempt": 1, "failures": 0, "retryLimit": 0, **fields, **named}
+    BaseJob.__init__(job, fields.get("queue", "test"), delivery)
     job.dead_letters_before = fields.get("dead_letters_before", 0)
     job.is_last_attempt = fields.get("is_last_attempt", False)
 

@@ -23,7 +23,7 @@ job.ack(drizzle);
 new Regent().queue<number>("numbers").work(({ data }) => data.toFixed(), options);
 new Regent().queue("counts").work(({ queue, failures }) => queue.repeat(failures));
 
-// Tests that were written for 0.5.0 build their jobs from these fields.
+// A test can build its job from these fields.
 const { data, id, partition, headers, attempt, createdAt, signal, ack, ackAndPush } = job;
 export const handWritten: Job<number> = { data, id, partition, headers, attempt, createdAt, signal, ack, ackAndPush };
 export const anyQueue: Queue = new Regent().queue<number>("numbers");

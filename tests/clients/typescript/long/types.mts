@@ -34,7 +34,7 @@ events.declare({ ordered: false, retrylimit: 5 });
 export const options: QueueOptions = { retry_limit: 5 };
 
 export const end: WorkEnd = await events.work(() => {});
-// Programs that were written for 0.6.0 use these types.
+// A program can ignore why the work has ended, and a test can build a job without `isLastAttempt`.
 export const working: Promise<void> = events.work(() => {});
 const { isLastAttempt, ...fields } = makeJob(1);
 export const handWritten: BatchJob<number> = fields;

@@ -14,8 +14,6 @@ from .options import Plan
 from .postponements import Postponements
 
 RETRY_SECONDS = 0.5
-# During a rolling upgrade, an ack can reach a broker of 0.5.0, whose results have no code.
-OLD_CODES = {"pool": "retryable", "ack flush failed": "retryable", "the tenant": "retryable", "already committed": "already_completed"}
 
 
 class Ack(NamedTuple):
@@ -49,9 +47,9 @@ class Acks:
 
     def add(self, lane: Lane, delivery: Json, nack: Json | None, now: float, is_check: bool = False) -> None:
         id, outcome = encode(delivery["transactionId"]), f',"keepLease":true,{encode(nack)[1:-1]}' if nack else ""
-        # A broker of 0.6.0 ignores the offset, and needs the id.
-        offset = f',"offset":{delivery["offset"]}' if "offset" in delivery else ""
-        json = f'{{"transactionId":{id},"partitionId":"{delivery["partitionId"]}"{offset},"leaseId":"{lane.lease.id}"{outcome}}}'
+        # The offset names the message exactly, even if its id repeats or has expired.
+        position = f'"partitionId":"{delivery["partitionId"]}","offset":{delivery.get("offset", "null")}'
+        json = f'{{"transactionId":{id},{position},"leaseId":"{lane.lease.id}"{outcome}}}'
         lane.lease.users += 1
         self._held += 1
         # Before the pause, the broker would deliver the jobs that are handed back again.
@@ -78,7 +76,8 @@ class Acks:
         results = answer if isinstance(answer, list) else [{"success": False, "code": code, "error": str(answer)}] * len(sent)
         again, errors = [], []
         for ack, result in zip(sent, results, strict=True):
-            if (outcome := _code_of(result)) == "retryable":
+            outcome = None if result["success"] else result.get("code", "rejected")
+            if outcome == "retryable":
                 again.append(ack)
                 continue
             if outcome not in (None, "already_completed") and not ack.is_check:
@@ -99,9 +98,3 @@ class Acks:
             self._checked(ack.lane, code, now)
         elif code not in (None, "already_completed", "retryable"):
             ack.lane.lost = True
-
-
-def _code_of(result: Json) -> str | None:
-    if result["success"]:
-        return None
-    return result.get("code") or next((code for text, code in OLD_CODES.items() if result["error"].startswith(text)), "rejected")

@@ -74,7 +74,7 @@ class Backlog:
         while room and lanes and lanes[0].half is half:
             lane = lanes[0]
             taken: list[Json] = []
-            is_lost, runs_alone = lane.is_lost(now), lane.deliveries[0].get("failures")
+            is_lost, runs_alone = lane.is_lost(now), lane.deliveries[0]["failures"]
             if runs_alone and room < size:
                 break
             lanes.popleft()

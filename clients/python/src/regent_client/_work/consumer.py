@@ -12,7 +12,7 @@ from .acks import Acks
 from .backlog import Backlog
 from .exchange import Exchange
 from .halves import Pause, put_back
-from .lease import Lane, Lease, has_repeated_ids
+from .lease import Lane, Lease
 from .options import Plan
 from .outcome import INTERRUPTED, NOT_COMMITTED, NOT_STARTED, describe, nack_for
 from .pace import BATCH_MAX, Pace
@@ -164,7 +164,7 @@ class Consumer:
         if len(self._acks) > 3 * BATCH_MAX or self._backlog.halves:
             return 0
         if self.plan.is_batch:
-            return free and max(min(self.plan.size - self._backlog.jobs, 1 if self._pace.singles else self.plan.size), 0)
+            return free and max(self.plan.size - self._backlog.jobs, 0)
         return self._pace.batch(max(free - waiting, 0), max(waiting - free, 0))
 
     def _awaits_acks(self, now: float) -> bool:
@@ -179,27 +179,24 @@ class Consumer:
             return
         if refusal := self._pops.inspect(popped):
             self._fail(refusal, now)
-        deliveries, is_usable = popped["messages"], self._pops.is_usable(popped)
+        deliveries = popped["messages"]
         self.empty_at = -math.inf if deliveries else self._popped_at
         if len(deliveries) < batch:
             self._pace.decay()
         if deliveries:
             self._tick_if_due(now)
-            # As unordered jobs, all are handed back singly, which suits either kind of queue.
-            lease = Lease(popped["leaseId"], bool(self._pops.ordered) and is_usable, self.plan.lease_seconds, now, self._stalled)
+            lease = Lease(popped["leaseId"], popped.get("ordered", False), self.plan.lease_seconds, now, self._stalled)
             self._pops.note_priority(lease, popped)
-            self._accept(lease, deliveries, is_usable, now)
-        if not is_usable or (not deliveries and now - self._popped_at < self._pops.seconds / 2):
+            self._accept(lease, deliveries, now)
+        elif now - self._popped_at < self._pops.seconds / 2:
             self._pop_after = now + POLL_PAUSE_SECONDS
 
-    def _accept(self, lease: Lease, deliveries: list[Json], is_usable: bool, now: float) -> None:
-        ambiguous = has_repeated_ids(deliveries)
+    def _accept(self, lease: Lease, deliveries: list[Json], now: float) -> None:
         self._leases.add(lease)
         self._holds_jobs |= lease.holds_jobs(now)
         self._pace.ordered = lease.ordered
-        self._pace.singles = len(deliveries) if ambiguous else max(self._pace.singles - 1, 0)
         for lane in lease.split(deliveries):
-            if ambiguous or not is_usable or self._is_stopping or self._postponements.covers(lane, now):
+            if self._is_stopping or self._postponements.covers(lane, now):
                 self._acks.add(lane, lane.deliveries[0], NOT_STARTED, now)
                 lease.users -= 1
             else:
@@ -260,7 +257,7 @@ class Consumer:
             is_check = in_sql or index <= last.get("sent", -1)
             acks.add(lane, job._delivery, {**nack, "probe": True} if is_check else nack, now, is_check)
             lane.checks += is_check
-            lane.is_last_check = error is NOT_COMMITTED and bool(job.is_last_attempt)
+            lane.is_last_check = error is NOT_COMMITTED and job.is_last_attempt
             if not is_check:
                 # The nack releases the rest of the lane.
                 if lane.deliveries:

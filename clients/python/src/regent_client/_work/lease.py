@@ -85,8 +85,3 @@ class Lane:
 
     def is_lost(self, now: float) -> bool:
         return self.lost or now > self.lease.expires_at
-
-
-def has_repeated_ids(deliveries: list[Json]) -> bool:
-    """Whether an ack could be applied to the wrong message. Ids can repeat outside the deduplication window."""
-    return len({one["partitionId"] + one["transactionId"] for one in deliveries}) < len(deliveries)

@@ -8,8 +8,6 @@ class Pace:
 
     def __init__(self, concurrency: int) -> None:
         self.ordered = True
-        # This many of the next pops take a single job.
-        self.singles = 0
         self._concurrency = concurrency
         self._mean = AHEAD
         # A decaying count of finished jobs. It limits batches after a quiet time, and when handlers compete for the CPU.
@@ -27,8 +25,6 @@ class Pace:
 
     def batch(self, free_slots: int, waiting: int) -> int:
         """The size of the next pop, or 0 if it should wait."""
-        if self.singles:
-            return min(free_slots, 1)
         per_slot = int(AHEAD / max(self._mean, 1e-6))
         # An ordered batch may come from one partition, and then runs in one slot.
         if self.ordered:

@@ -35,8 +35,6 @@ class Pops:
         name = quote(plan.source.name, safe="")
         route = f"/queue/{name}?" if plan.source.kind == "queue" else f"?namespace={name}&"
         self._path = f"/api/v1/pop{route}{urlencode(query, quote_via=quote)}&wait=true&details=true"
-        # The kind of the latest batch from a broker that reports it.
-        self.ordered: bool | None = None
         # The highest priority that had jobs at the latest pop by namespace.
         self._top_priority = 0
         # The latest lease whose jobs were taken ahead of a higher priority.
@@ -72,17 +70,11 @@ class Pops:
         plan, messages = self._plan, popped["messages"]
         if "priority" in popped:
             self._top_priority = popped["higherPriority" if "higherPriority" in popped else "priority"]
-        if messages and "ordered" in popped and self.is_usable(popped):
-            self.ordered = popped["ordered"]
-            if plan.source.kind != "queue":
-                self._log_queues(messages)
-        elif messages and (self.ordered is None or (plan.until_empty and not self.is_usable(popped))):
-            return RegentError("the broker is too old: this client needs Regent 0.6.0 or newer to run a worker")
-        elif not self.is_usable(popped):
-            self._warn_once("a broker is older than Regent 0.6.0, and does not name the queues of its jobs, so they are handed back")
-            self._api.move_workers()
-        elif messages:
-            self._warn_once("a broker is older than Regent 0.6.0, and ignores retry_delays and max_deliveries")
+        if messages and "retryLimit" not in popped:
+            # The worker still hands these jobs back, so the code for that must not rely on their details.
+            return RegentError("the broker is too old: this client needs Regent 0.7.0 or newer to run a worker")
+        if plan.source.kind == "namespace":
+            self._log_queues(messages)
         if plan.newest_only and popped.get("conflationConflict"):
             return RequestError(f"group {plan.group} has already read {plan.source} without newest_only, so use a new group", 409)
         if popped.get("conflation") and not plan.newest_only:
@@ -90,10 +82,6 @@ class Pops:
         if popped.get("conflation") and any(one.get("skipped") and one["partition"] == "Default" for one in messages):
             self._warn_once("newest_only skipped jobs in the partition Default, which all jobs without a partition share")
         return None
-
-    def is_usable(self, popped: Json) -> bool:
-        """The handler of a namespace relies on `job.queue`."""
-        return self._plan.source.kind == "queue" or all("queue" in one for one in popped["messages"])
 
     def _log_queues(self, messages: list[Json]) -> None:
         """A queue joins a namespace by its name alone, so the handler may get jobs that nobody meant for it."""

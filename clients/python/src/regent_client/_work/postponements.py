@@ -93,6 +93,5 @@ class Postponements:
 
     def _warn(self, job: BaseJob[object], reason: str) -> None:
         if not self._has_warned:
-            hint = " (this needs a broker newer than Regent 0.6.0)" if "no_such_route" in reason else ""
             where = f"partition {job.partition} of queue {job.queue}"
-            log.warning("only single jobs are postponed, because the worker could not pause %s%s: %s", where, hint, reason)
+            log.warning("only single jobs are postponed, because the worker could not pause %s: %s", where, reason)

@@ -78,8 +78,8 @@ class Run:
             job.fail(error)
 
     def may_halve(self, job: BaseJob[Any]) -> bool:
-        """A queue without retries wants no job to run twice, and a broker of 0.6.0 does not say which queues those are."""
-        return self._plan.halve and self._plan.size > 1 and bool(job._delivery.get("retryLimit"))
+        """A queue without retries wants no job to run twice."""
+        return self._plan.halve and self._plan.size > 1 and job._delivery["retryLimit"] > 0
 
     def is_failure(self, raised: BaseException | None) -> bool:
         return raised is not None and not isinstance(raised, RetryLater | WrongForm) and not self.is_interrupted
@@ -132,6 +132,6 @@ class Run:
                 log.log(level(is_last), "job %s of queue %s failed", job.id, job.queue, exc_info=job.error)
 
 
-def level(is_last_failure: bool | None) -> int:
+def level(is_last_failure: bool) -> int:
     """Error trackers report errors, and a failure that will be retried needs no attention."""
     return logging.ERROR if is_last_failure else logging.WARNING
