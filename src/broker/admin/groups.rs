@@ -13,7 +13,6 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
-use crate::input::time;
 pub use crate::store::admin::pauses::PartitionSwitch;
 pub use crate::store::admin::seeks::SeekTo;
 use crate::store::catalog::pauses::Pause;
@@ -39,16 +38,6 @@ pub struct GroupAdmin {
 impl GroupAdmin {
     pub fn new(store: Store, memory: GroupCaches, peers: Peers) -> GroupAdmin {
         GroupAdmin { store, memory, peers }
-    }
-
-    /// Parses a time in a format that only PostgreSQL supports, such as a day of the year or a rare zone abbreviation.
-    /// Seeks accept these formats for compatibility with earlier releases. Returns `None` for any other text.
-    pub async fn postgres_time(&self, text: &str) -> BrokerResult<Option<DateTime<Utc>>> {
-        let is_unknown = time::parse(text).is_err_and(|why| why.is_unknown_form());
-        if !is_unknown || text.len() > time::TEXT_BYTES_MAX || text.contains('\0') {
-            return Ok(None);
-        }
-        Ok(self.store.read_timestamp(text).await?)
     }
 
     /// Moves the group's cursors in a queue, or in one of its partitions. Returns the number of partitions covered, or

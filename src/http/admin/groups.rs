@@ -4,7 +4,6 @@ use axum::Json;
 use axum::extract::{Path, RawQuery};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use chrono::{DateTime, Utc};
 use serde_json::{Map, Value, json};
 
 use crate::broker::admin::groups::SeekTo;
@@ -170,7 +169,7 @@ pub async fn subscription(state: AppState, caller: Caller, Path(group): Path<Str
     let missing = || ApiError::BadRequest("subscriptionTimestamp is required".to_owned());
     let text = text_of(&body, "subscriptionTimestamp")?.ok_or_else(missing)?;
     let admin = state.broker()?.group_admin();
-    let at = start_time(&state, "subscriptionTimestamp", text).await?;
+    let at = time_of("subscriptionTimestamp", text)?;
     let rows = admin.move_subscription(caller.tenant, &group, at).await?;
     Ok(reply(&SubscriptionChanged { success: true, consumer_group: &group, new_timestamp: text, rows_updated: rows }))
 }
@@ -185,7 +184,7 @@ pub async fn seek_queue(
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     let no_destination = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
-    let to = destination(&state, &body).await?.ok_or_else(no_destination)?;
+    let to = destination(&body)?.ok_or_else(no_destination)?;
     let fields = object(&body)?;
     let is_given = |name: &str| fields.get(name).is_some_and(|value| !value.is_null() && value.as_str() != Some(""));
     if ["partition", "partitions", "partitionName", "partitionId"].into_iter().any(is_given) {
@@ -220,7 +219,7 @@ pub async fn seek_partition(
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;
-    let to = destination(&state, &body).await?.unwrap_or(SeekTo::End);
+    let to = destination(&body)?.unwrap_or(SeekTo::End);
     if flag_of(&object(&body)?, "dryRun")? {
         return preview(&state, caller, &group, &queue, Some(&partition), to).await.map(nothing_done);
     }
@@ -312,7 +311,7 @@ async fn delete_of(
 }
 
 /// Parses the position to seek to from a request body, if it names one. `toEnd: true` overrides a timestamp.
-async fn destination(state: &AppState, body: &[u8]) -> ApiResult<Option<SeekTo>> {
+fn destination(body: &[u8]) -> ApiResult<Option<SeekTo>> {
     let body = object(body)?;
     let to_end = flag_of(&body, "toEnd")?;
     if let Some(offset) = body.get("offset").filter(|offset| !offset.is_null()) {
@@ -325,15 +324,7 @@ async fn destination(state: &AppState, body: &[u8]) -> ApiResult<Option<SeekTo>>
     match text_of(&body, "timestamp")? {
         _ if to_end => Ok(Some(SeekTo::End)),
         None => Ok(None),
-        Some(text) => Ok(Some(SeekTo::Timestamp(start_time(state, "timestamp", text).await?))),
-    }
-}
-
-/// Parses a timestamp from a request, also in any unambiguous PostgreSQL format. `field` names it in the error.
-async fn start_time(state: &AppState, field: &str, text: &str) -> ApiResult<DateTime<Utc>> {
-    match state.broker()?.group_admin().postgres_time(text).await? {
-        Some(at) => Ok(at),
-        None => time_of(field, text),
+        Some(text) => Ok(Some(SeekTo::Timestamp(time_of("timestamp", text)?))),
     }
 }
 

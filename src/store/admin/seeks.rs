@@ -122,23 +122,6 @@ const SEEK: &str = concat!(
 );
 
 impl Store {
-    /// Has PostgreSQL parse `text` as a `timestamptz`, in UTC unless it names a zone. Returns `None` if it is not one.
-    pub async fn read_timestamp(&self, text: &str) -> StoreResult<Option<DateTime<Utc>>> {
-        let read = sqlx::query_scalar(
-            "SELECT CASE WHEN t.at BETWEEN '0001-01-01Z' AND '9999-12-31Z' THEN t.at END \
-             FROM (SELECT $1::text::timestamptz AS at) t",
-        )
-        .bind(text)
-        .fetch_one(&self.pool)
-        .timed("reading a timestamp")
-        .await;
-        match read {
-            // SQLSTATE class 22 is an invalid value.
-            Err(StoreError::Refused { sqlstate, .. }) if sqlstate.starts_with("22") => Ok(None),
-            other => other,
-        }
-    }
-
     /// Durably moves a group's cursors in a whole queue or in one partition. This releases the group's leases and
     /// resets its retry counts (invariant I13). Returns `None` and writes nothing if no partition matches.
     ///

@@ -108,12 +108,17 @@ async fn an_unclear_start_time_never_skips_the_backlog() {
         }
     }
     let seek = "/api/v1/consumer-groups/g0/queues/shop.q/seek";
-    // Only PostgreSQL reads the last three.
-    for time in ["2021-06-01 08:00 Europe/Paris", "2021-06-01 14:00 MYT", "06:00 Jun 1 2021", "2021-06-01T060000Z"] {
+    for time in [
+        "2021-06-01 08:00 Europe/Paris",
+        "2021-06-01 14:00:00+08",
+        "Tue Jun  1 06:00:00 UTC 2021",
+        "2021-06-01T060000Z",
+    ] {
         let moved = broker.post_json(seek, &json!({ "timestamp": time })).await;
         assert_eq!(moved.expect(200).json()["targetTimestamp"], "2021-06-01T06:00:00.000Z", "{time}");
     }
     broker.post_json(seek, &json!({"timestamp": "2021-06-01 08:00 IST"})).await.expect_refusal(&["IST", "ambiguous"]);
+    broker.post_json(seek, &json!({"timestamp": "2021-06-01 14:00 MYT"})).await.expect_refusal(&["MYT", "unknown"]);
     broker.post_json(seek, &json!({"timestamp": "06/01/2021"})).await.expect_refusal(&["timestamp", "day and month"]);
 }
 
