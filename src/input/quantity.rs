@@ -1,53 +1,12 @@
-//! Parses a decimal number followed by a unit, for durations, sizes and rates.
+//! Examines the numbers in durations, sizes, rates and times, before a library parses them.
 
-/// An error from parsing the number at the start of a text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NumberError {
-    Missing,
-    Negative,
-    /// The number is ambiguous: in `1,500` or `1.500`, the separator could mark thousands or decimals.
-    Comma,
-    TooLarge,
-}
-
-/// An exact, non-negative decimal number with its unit.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Quantity<'a> {
-    digits: u128,
-    decimals: u32,
-    /// The unit as it was written, or an empty string if there is none.
-    pub unit: &'a str,
-}
-
-impl<'a> Quantity<'a> {
-    /// Parses the number and unit at the start of `text`, and returns them with the remaining text.
-    pub fn take(text: &'a str) -> Result<(Quantity<'a>, &'a str), NumberError> {
-        if text.starts_with(['-', '−']) {
-            return Err(NumberError::Negative);
-        }
-        let text = text.strip_prefix('+').unwrap_or(text);
-        let (number, rest) = split_while(text, |c| c.is_ascii_digit() || matches!(c, '.' | ',' | '_'));
-        let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((number, ""));
-        if number.contains(',') && (fraction.len() == 3 || fraction.contains(['.', ','])) {
-            return Err(NumberError::Comma);
-        }
-        let digits = format!("{whole}{fraction}").replace('_', "");
-        if digits.is_empty() || fraction.contains(['.', ',', '_']) {
-            return Err(NumberError::Missing);
-        }
-        let digits = digits.parse().map_err(|_| NumberError::TooLarge)?;
-        let decimals = u32::try_from(fraction.len()).map_err(|_| NumberError::TooLarge)?;
-        let (unit, rest) = split_while(rest.trim_start(), char::is_alphabetic);
-        if unit.is_empty() && may_be_thousands(number) {
-            return Err(NumberError::Comma);
-        }
-        Ok((Quantity { digits, decimals, unit }, rest))
-    }
-
-    /// The number multiplied by `factor` and rounded down. `None` if it overflows.
-    pub fn times(self, factor: u128) -> Option<u128> {
-        Some(self.digits.checked_mul(factor)? / 10u128.checked_pow(self.decimals)?)
-    }
+/// Removes underscores and turns a decimal comma into a point. Returns `None` if a separator could also mark thousands,
+/// as in `1,500s`, or in `1.500` without a unit.
+pub(super) fn with_decimal_point(text: &str) -> Option<String> {
+    let text = text.trim_prefix('+').replace(char::is_whitespace, " ");
+    let has_group = text.split(',').skip(1).any(|part| digits(part) == 3);
+    // A comma before a space separates the parts of `1 hour, 30 minutes`.
+    (!has_group && !may_be_thousands(&text)).then(|| text.replace(", ", " ").replace(',', ".").replace('_', ""))
 }
 
 /// Whether the dot in a number such as `65.536` could be a thousands separator instead of a decimal point.
@@ -58,7 +17,12 @@ pub(super) fn may_be_thousands(number: &str) -> bool {
     })
 }
 
-/// Splits `text` before the first character that `accept` rejects.
-pub(super) fn split_while(text: &str, accept: fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c| !accept(c)).unwrap_or(text.len()))
+/// The number of digits at the start of the text.
+pub(super) fn digits(text: &str) -> usize {
+    text.bytes().take_while(u8::is_ascii_digit).count()
+}
+
+/// Whether the text is an unsigned decimal number without a unit.
+pub(super) fn is_number(text: &str) -> bool {
+    digits(text) > 0 && text.replacen('.', "", 1).bytes().all(|b| b.is_ascii_digit())
 }

@@ -1,7 +1,7 @@
 //! Parses rates such as `0.5`, `30/min`, `100 per hour` and `900/15m`.
 
 use super::duration::{self, DurationError};
-use super::quantity::{NumberError, Quantity};
+use super::quantity::{may_be_thousands, with_decimal_point};
 use super::unquoted;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +35,7 @@ pub fn parse(text: &str) -> Result<f64, RateError> {
 /// Like [`parse`], for a limit that is stored as a whole number per second.
 pub fn whole(text: &str) -> Result<u64, RateError> {
     // In many countries, `1.000` is a thousand.
-    if super::quantity::may_be_thousands(unquoted(text)) {
+    if may_be_thousands(unquoted(text)) {
         return Err(RateError::Malformed);
     }
     let rate = parse(text)?;
@@ -44,14 +44,8 @@ pub fn whole(text: &str) -> Result<u64, RateError> {
 }
 
 fn amount_of(text: &str) -> Result<f64, RateError> {
-    const SCALE: u128 = 1_000_000_000;
-    text.parse().or_else(|_| match Quantity::take(text) {
-        Ok((amount, "")) if amount.unit.is_empty() => {
-            amount.times(SCALE).map(|scaled| scaled as f64 / SCALE as f64).ok_or(RateError::Malformed)
-        }
-        Err(NumberError::Comma) => Err(RateError::Comma),
-        _ => Err(RateError::Malformed),
-    })
+    text.parse()
+        .or_else(|_| with_decimal_point(text).ok_or(RateError::Comma)?.parse().map_err(|_| RateError::Malformed))
 }
 
 #[cfg(test)]

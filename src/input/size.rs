@@ -2,7 +2,9 @@
 //!
 //! Every unit is a power of 1024, as in `postgresql.conf`, so `64MB` and `64MiB` are the same size.
 
-use super::quantity::{NumberError, Quantity};
+use bytesize::{ParseOptions, UnitSystem};
+
+use super::quantity::{is_number, with_decimal_point};
 use super::unquoted;
 
 /// The `unit` argument of [`count`] for a field in bytes.
@@ -12,10 +14,8 @@ pub const MIB: u64 = 1 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    #[error("expected a size such as 512kB, 64MB or 2GB")]
+    #[error("expected a number with the unit B, kB, MB, GB or TB, such as 512kB")]
     Malformed,
-    #[error("{0:?} is not a unit of size; use B, kB, MB, GB or TB")]
-    UnknownUnit(String),
     /// The number is ambiguous, such as `1,500`, or `1.500` without a unit.
     #[error("the comma or point can separate thousands or decimals; write 1500 or 1.5")]
     Comma,
@@ -36,30 +36,17 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
 
 /// Parses a size into multiples of `unit` bytes, rounding down. With [`MIB`], both `2GB` and `2048` give 2048.
 pub fn count(text: &str, unit: u64) -> Result<u64, SizeError> {
-    let (size, rest) = Quantity::take(unquoted(text)).map_err(|error| match error {
-        NumberError::Missing => SizeError::Malformed,
-        NumberError::Negative => SizeError::Negative,
-        NumberError::Comma => SizeError::Comma,
-        NumberError::TooLarge => SizeError::TooLarge,
-    })?;
-    if !rest.is_empty() {
-        return Err(SizeError::Malformed);
-    }
-    let name = size.unit.to_lowercase();
-    let factor = match name.strip_suffix('s').filter(|name| name.ends_with("byte")).unwrap_or(&name) {
-        "" => unit,
-        "b" | "byte" => 1,
-        "k" | "kb" | "ki" | "kib" | "kilobyte" => 1 << 10,
-        "m" | "mb" | "mi" | "mib" | "megabyte" => 1 << 20,
-        "g" | "gb" | "gi" | "gib" | "gigabyte" => 1 << 30,
-        "t" | "tb" | "ti" | "tib" | "terabyte" => 1 << 40,
-        _ => return Err(SizeError::UnknownUnit(size.unit.chars().take(20).collect())),
-    };
-    let steps = size.times(factor.into()).and_then(|bytes| bytes.checked_div(unit.into()));
-    match steps.and_then(|steps| u64::try_from(steps).ok()) {
-        Some(0) if size.times(1 << 40) != Some(0) => Err(SizeError::TooSmall(unit)),
-        Some(steps) => Ok(steps),
-        None => Err(SizeError::TooLarge),
+    let text = with_decimal_point(unquoted(text)).ok_or(SizeError::Comma)?.to_lowercase();
+    // bytesize reads `MB` as a power of 1000, and only `M` as a power of 1024.
+    let short = text.trim_suffix("bytes").trim_suffix("byte").trim_end_matches('b');
+    let size = ParseOptions::default().short_units(UnitSystem::Iec).parse(short);
+    let size =
+        size.map_err(|_| if text.starts_with(['-', '−']) { SizeError::Negative } else { SizeError::Malformed })?;
+    match if is_number(&text) { size.0 } else { size.0 / unit } {
+        // bytesize saturates on overflow.
+        _ if size.0 == u64::MAX => Err(SizeError::TooLarge),
+        0 if text.contains(|c| matches!(c, '1'..='9')) => Err(SizeError::TooSmall(unit)),
+        steps => Ok(steps),
     }
 }
 
@@ -82,10 +69,11 @@ mod tests {
 
     #[test]
     fn every_spelling_gives_the_same_size() {
-        for text in ["67108864", "64MB", "64 MiB", "64m", "64Mi", "65536kB", "0.0625G", "'64mb' ", "64 megabytes"] {
+        for text in ["67108864", "64MB", "64 MiB", "64m", "64Mi", "65536kB", "0.0625G", "'64mb' ", "67108864 bytes"] {
             assert_eq!(parse(text), Ok(64 << 20), "{text}");
         }
         assert_eq!([count("2GB", MIB), count("64", MIB), count("0", MIB)], [Ok(2_048), Ok(64), Ok(0)]);
+        assert_eq!([parse("1.7kB"), parse("1,5 kB"), count("1048576B", MIB)], [Ok(1_740), Ok(1_536), Ok(1)]);
     }
 
     #[test]
@@ -94,7 +82,7 @@ mod tests {
         for (text, error) in [
             ("MB", Malformed),
             ("1MB 2kB", Malformed),
-            ("5ms", UnknownUnit("ms".into())),
+            ("5ms", Malformed),
             ("1,024", Comma),
             ("1.024", Comma),
             ("-1", Negative),

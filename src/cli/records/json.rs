@@ -58,7 +58,7 @@ impl Values {
                 (true, None) => return Err(self.not_json("the input ends before the array's closing bracket")),
                 (true, Some(other)) => return Err(self.not_json(&format!("expected ',' or ']', but found {other:?}"))),
             }
-            let delimiter = self.take(1)[0];
+            let delimiter = self.take(1)?[0];
             self.is_in_array = delimiter != b']';
             if self.is_in_array {
                 match self.skip_space(true)? {
@@ -88,19 +88,20 @@ impl Values {
     }
 
     /// Consumes `length` buffered bytes.
-    fn take(&mut self, length: usize) -> Vec<u8> {
-        let bytes = self.text.buffer()[..length].to_vec();
+    fn take(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let bytes = self.text.fill_buf()?[..length].to_vec();
         self.text.consume(length);
-        bytes
+        Ok(bytes)
     }
 
     /// Reads the value that starts at the next byte.
     fn value(&mut self) -> Result<Record, BadInput> {
-        let mut buffered = Deserializer::from_slice(self.text.buffer()).into_iter::<IgnoredAny>();
+        let buffer = self.text.fill_buf()?;
+        let mut buffered = Deserializer::from_slice(buffer).into_iter::<IgnoredAny>();
         let length = matches!(buffered.next(), Some(Ok(_))).then(|| buffered.byte_offset());
         // A value that ends exactly at the end of the buffer may be a cut-off number, so parse it again byte by byte.
-        let bytes = match length.filter(|length| *length < self.text.buffer().len()) {
-            Some(length) => self.take(length),
+        let bytes = match length.filter(|length| *length < buffer.len()) {
+            Some(length) => self.take(length)?,
             None => self.unbuffered_value()?,
         };
         let (line, json) = (self.line, String::from_utf8_lossy(&bytes));
@@ -110,7 +111,7 @@ impl Values {
 
     /// Reads a value byte by byte, and stops at its end or at its first error.
     fn unbuffered_value(&mut self) -> Result<Vec<u8>, BadInput> {
-        let is_number = matches!(self.text.buffer().first(), Some(b'-' | b'0'..=b'9'));
+        let is_number = matches!(self.text.fill_buf()?.first(), Some(b'-' | b'0'..=b'9'));
         let mut copy = Copying { text: &mut self.text, is_number, bytes: Vec::new() };
         let mut parser = Deserializer::from_reader(&mut copy);
         let parsed = IgnoredAny::deserialize(&mut parser).and_then(|_| if is_number { parser.end() } else { Ok(()) });

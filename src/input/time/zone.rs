@@ -1,53 +1,32 @@
 //! Parses the zone of a timestamp: an offset, an abbreviation or an IANA name. All input to this module is in lower
 //! case.
 
-use chrono::{DateTime, FixedOffset, NaiveDateTime, TimeDelta, Utc};
+use chrono::NaiveDateTime;
+use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::AmbiguousOffset;
 
 use super::TimeError;
 use super::named_zone::NamedZone;
 
-/// Converts a local time to UTC from the zone that `text` names, or from `default` if `text` is empty.
-pub(super) fn to_utc(local: NaiveDateTime, text: &str, default: FixedOffset) -> Result<DateTime<Utc>, TimeError> {
+/// Returns the seconds east of UTC of the zone that `text` names, at the given local time.
+pub(super) fn seconds_east(text: &str, local: NaiveDateTime) -> Result<i32, TimeError> {
     let unknown = || TimeError::Zone(text.to_uppercase());
-    // Go and Java print the zone's name after the offset. In that case only the offset is used.
-    let (zone, name) = text.split_once([' ', '[']).unwrap_or((text, ""));
-    let numeric = zone.strip_prefix("utc").or(zone.strip_prefix("gmt")).unwrap_or(zone);
-    let seconds = if text.is_empty() {
-        default.local_minus_utc()
-    } else if let Some(seconds) = offset(numeric) {
-        seconds
-    } else if numeric.is_empty() && !name.is_empty() {
-        return to_utc(local, name.trim_end_matches(']'), default);
-    } else if !name.is_empty() && !text.starts_with("z[") {
-        return Err(unknown());
-    } else if let Some(minutes) = abbreviation(zone) {
-        minutes * 60
-    } else {
-        match NamedZone::find(zone).ok_or_else(unknown)?.offset_of(local) {
-            AmbiguousOffset::Unambiguous { offset } => offset.seconds(),
-            AmbiguousOffset::Gap { .. } | AmbiguousOffset::Fold { .. } => return Err(TimeError::ClockChange),
-        }
-    };
-    local.and_utc().checked_sub_signed(TimeDelta::seconds(seconds.into())).ok_or(TimeError::OutOfRange)
-}
-
-/// Parses a UTC offset into seconds east of UTC. An offset without a sign is positive, because a `+` in a query string
-/// is decoded as a space.
-fn offset(text: &str) -> Option<i32> {
-    let (sign, digits) = text.strip_prefix('-').map_or((1, text.strip_prefix('+').unwrap_or(text)), |rest| (-1, rest));
-    if !digits.bytes().all(|byte| byte.is_ascii_digit() || byte == b':') {
-        return None;
+    let zone = text.trim_prefix("utc").trim_prefix("gmt").trim_start();
+    // An offset without a sign is positive, because a `+` in a query string is decoded as a space.
+    let sign = if zone.starts_with(|c: char| c.is_ascii_digit()) { "+" } else { "" };
+    if !sign.is_empty() || zone.starts_with(['+', '-']) {
+        // Go and Java print the zone's name after the offset. Only the offset is used.
+        let offset = format!("{sign}{}", zone.split([' ', '[']).next().unwrap_or(zone));
+        let offset = DateTimeParser::new().parse_time_zone(offset).and_then(|zone| zone.to_fixed_offset());
+        return offset.map(|offset| offset.seconds()).map_err(|_| unknown());
     }
-    let (hours, minutes, seconds) = match digits.split(':').collect::<Vec<_>>()[..] {
-        [both] if both.len() == 4 => (&both[..2], &both[2..], "0"),
-        [hours] => (hours, "0", "0"),
-        [hours, minutes] => (hours, minutes, "0"),
-        [hours, minutes, seconds] => (hours, minutes, seconds),
-        _ => return None,
-    };
-    let below = |part: &str, limit: i32| part.parse::<i32>().ok().filter(|number| *number < limit);
-    Some(sign * (below(hours, 24)? * 3_600 + below(minutes, 60)? * 60 + below(seconds, 60)?))
+    if let Some(minutes) = abbreviation(text) {
+        return Ok(minutes * 60);
+    }
+    match NamedZone::find(text).ok_or_else(unknown)?.offset_of(local) {
+        AmbiguousOffset::Unambiguous { offset } => Ok(offset.seconds()),
+        AmbiguousOffset::Gap { .. } | AmbiguousOffset::Fold { .. } => Err(TimeError::ClockChange),
+    }
 }
 
 /// Returns the minutes east of UTC for a zone abbreviation, as PostgreSQL defines it. IST is omitted, because India,
@@ -64,7 +43,7 @@ fn abbreviation(name: &str) -> Option<i32> {
         "nst" => -210,
         "adt" | "brt" => -180,
         "ndt" => -150,
-        "z" | "ut" | "utc" | "gmt" | "wet" => 0,
+        "z" | "z[utc]" | "ut" | "utc" | "gmt" | "wet" => 0,
         "cet" | "mez" | "bst" | "west" | "wat" => 60,
         "cest" | "mesz" | "eet" | "sast" => 120,
         "eest" | "msk" | "eat" | "idt" => 180,
