@@ -29,6 +29,8 @@ pub enum DurationError {
     UnknownUnit(String),
     #[error("months and years have no fixed length; use days, such as 30d (minutes are written m)")]
     Calendar,
+    #[error("two numbers with a colon can mean hours and minutes or minutes and seconds; write 1h30m or 1m30s")]
+    Colon,
     /// The number is ambiguous, such as `1,500`, or `1.500` without a unit.
     #[error("the comma or point can separate thousands or decimals; write 1500 or 1.5")]
     Comma,
@@ -74,6 +76,9 @@ fn cause(text: &str) -> DurationError {
     let is_unknown = |unit: &&str| !unit.is_empty() && format!("1{}", unit.to_lowercase()).parse::<Span>().is_err();
     match text.split(|c: char| !c.is_alphabetic()).find(is_unknown) {
         Some(unit) if digits(text) > 0 => DurationError::UnknownUnit(unit.chars().take(20).collect()),
+        _ if text.split_once(':').is_some_and(|(left, right)| is_number(left) && is_number(right)) => {
+            DurationError::Colon
+        }
         // jiff's smallest limit is about a million weeks.
         _ if digits(text) > 6 => DurationError::TooLong,
         _ => DurationError::Malformed,
@@ -120,7 +125,7 @@ mod tests {
             ("1M", Calendar),
             ("P1M", Calendar),
             ("1y", Calendar),
-            ("1:30", Malformed),
+            ("1:30", Colon),
             ("1,500s", Comma),
             ("1.500", Comma),
             ("-1h", Negative),
