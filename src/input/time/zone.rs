@@ -7,16 +7,19 @@ use jiff::tz::AmbiguousOffset;
 
 use super::TimeError;
 use super::named_zone::NamedZone;
+use crate::input::quantity::digits;
 
 /// Returns the seconds east of UTC of the zone that `text` names, at the given local time.
 pub(super) fn seconds_east(text: &str, local: NaiveDateTime) -> Result<i32, TimeError> {
     let unknown = || TimeError::Zone(text.to_uppercase());
     let zone = text.trim_prefix("utc").trim_prefix("gmt").trim_start();
     // An offset without a sign is positive, because a `+` in a query string is decoded as a space.
-    let sign = if zone.starts_with(|c: char| c.is_ascii_digit()) { "+" } else { "" };
-    if !sign.is_empty() || zone.starts_with(['+', '-']) {
+    let (sign, number) = zone.strip_prefix('-').map_or(('+', zone.trim_prefix('+')), |number| ('-', number));
+    if digits(number) > 0 {
         // Go and Java print the zone's name after the offset. Only the offset is used.
-        let offset = format!("{sign}{}", zone.split([' ', '[']).next().unwrap_or(zone));
+        let number = number.split([' ', '[']).next().unwrap_or(number);
+        // jiff needs two digits for the hours, which `UTC+1` lacks.
+        let offset = format!("{sign}{}{number}", if digits(number) == 1 { "0" } else { "" });
         let offset = DateTimeParser::new().parse_time_zone(offset).and_then(|zone| zone.to_fixed_offset());
         return offset.map(|offset| offset.seconds()).map_err(|_| unknown());
     }
