@@ -30,7 +30,7 @@ const USE_DIRECT_URL: &str = "use the database's direct URL, or a pooler in sess
 #[derive(Clone)]
 pub struct Connector {
     servers: Arc<Servers>,
-    logins: Vec<Login>,
+    login: Login,
     /// How long a caller waits for a connection, if there is a limit.
     caller_timeout: Option<Duration>,
 }
@@ -82,22 +82,18 @@ impl Connector {
             has_pooler: AtomicBool::new(false),
             has_warned_of_plaintext: AtomicBool::new(false),
         };
-        Ok(Connector { servers: Arc::new(servers), logins: parameters.logins()?, caller_timeout: None })
+        Ok(Connector { servers: Arc::new(servers), login: parameters.login()?, caller_timeout: None })
     }
 
     /// Adds server settings to every session. They override earlier ones, including those of the connection string.
-    pub fn options<K: Display, V: Display>(mut self, settings: impl IntoIterator<Item = (K, V)> + Clone) -> Connector {
-        for login in &mut self.logins {
-            login.options = login.options.clone().options(settings.clone());
-        }
+    pub fn options<K: Display, V: Display>(mut self, settings: impl IntoIterator<Item = (K, V)>) -> Connector {
+        self.login.options = self.login.options.options(settings);
         self
     }
 
     /// Stops sqlx from logging slow statements, for connections whose statements are expected to take long.
     pub(in crate::store) fn for_long_statements(mut self) -> Connector {
-        for login in &mut self.logins {
-            login.options = login.options.clone().disable_statement_logging();
-        }
+        self.login.options = self.login.options.disable_statement_logging();
         self
     }
 
@@ -250,14 +246,7 @@ impl Connector {
     }
 
     async fn log_in(&self, host: &Host) -> Result<Opened, Error> {
-        let mut first_rejection = None;
-        for login in &self.logins {
-            match self.servers.negotiate(host, &login.at(host)).await {
-                Err(error @ Error::Database(_)) if is_rejection(&error) => first_rejection.get_or_insert(error),
-                outcome => return outcome,
-            };
-        }
-        Err(first_rejection.unwrap_or_else(|| permanent("no user is configured")))
+        self.servers.negotiate(host, &self.login.at(host)).await
     }
 }
 

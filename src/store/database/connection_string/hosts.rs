@@ -106,7 +106,7 @@ impl Parameters {
             _ if text.is_empty() => Ok(DEFAULT_PORT),
             _ => {
                 let problem = "must be a number from 1 to 65535 (in a URL, write a / in the password as %2F)";
-                self.reject("port", problem).map(|()| DEFAULT_PORT)
+                Err(self.error("port", problem))
             }
         }
     }

@@ -8,8 +8,6 @@ use sqlx::postgres::PgConnectOptions;
 
 use super::{Address, Host, Parameters, SettingError, Source, files};
 
-const KEYWORDS: [&str; 4] = ["user", "password", "dbname", "options"];
-
 /// The credentials and startup parameters of a session. There is no `Debug`, because sqlx would print the password.
 #[derive(Clone)]
 pub(in crate::store::database) struct Login {
@@ -36,23 +34,11 @@ impl Login {
 }
 
 impl Parameters {
-    /// Returns the credentials to try, in order. The first entry is the URL as libpq reads it. A second entry follows
-    /// if the URL gives other credentials as a web address, where `+` is a space and `#` starts a fragment.
-    pub(in crate::store::database) fn logins(&self) -> Result<Vec<Login>, SettingError> {
-        let written = KEYWORDS.map(|keyword| self.get(keyword));
-        let web = KEYWORDS.map(|keyword| {
-            self.web_values.get(keyword).map(String::as_str).filter(|value| !value.is_empty()).or(self.get(keyword))
-        });
-        let password_files = self.password_files();
-        let readings = if web == written { vec![written] } else { vec![written, web] };
-        readings.into_iter().map(|values| self.login(values, &password_files)).collect()
-    }
-
     fn password_files(&self) -> Vec<PathBuf> {
         if self.get("password").is_some() || self.source == Source::Generated {
             return Vec::new();
         }
-        let named = self.file("passfile").map(PathBuf::from);
+        let named = self.get("passfile").map(PathBuf::from);
         if named.as_ref().is_some_and(|path| !path.exists()) {
             self.ignore("passfile", "names a file that does not exist");
         }
@@ -63,8 +49,9 @@ impl Parameters {
         paths
     }
 
-    fn login(&self, values: [Option<&str>; 4], password_files: &[PathBuf]) -> Result<Login, SettingError> {
-        let [user, password, database, server_options] = values;
+    pub(in crate::store::database) fn login(&self) -> Result<Login, SettingError> {
+        let [user, password, database, server_options] =
+            ["user", "password", "dbname", "options"].map(|keyword| self.get(keyword));
         // Only a URL can pass the `options` string to sqlx unchanged. The empty password stops sqlx from reading the
         // password file itself and logging its malformed lines.
         let mut url = "postgres://localhost?password=".to_owned();
@@ -85,7 +72,7 @@ impl Parameters {
             .database(database.unwrap_or(&user))
             .password(password.unwrap_or_default())
             .application_name("regent");
-        Ok(Login { options, password_files: password_files.to_vec() })
+        Ok(Login { options, password_files: self.password_files() })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses a connection string as libpq does. Missing values come from the service file, and then from `PG*` variables.
 //!
-//! In a URL, an unknown or unsupported parameter causes only a warning, because every URL that sqlx accepts must keep
-//! working. No warning or error contains a secret.
+//! In a URL, an unknown or unsupported parameter causes only a warning, because applications share their URL with
+//! the broker. No warning or error contains a secret.
 
 mod files;
 mod hosts;
@@ -10,7 +10,6 @@ mod login;
 mod syntax;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use thiserror::Error;
@@ -19,7 +18,7 @@ pub(super) use files::in_home;
 pub(super) use hosts::{Address, Host, SessionKind};
 use keywords::{KEYWORDS, Support};
 pub(super) use login::Login;
-use syntax::{Dialect, Pairs};
+use syntax::Pairs;
 
 /// The only `PG*` environment variables that apply when the broker builds the database URL itself. Other variables
 /// could redirect its connections to another server.
@@ -53,18 +52,13 @@ pub(super) struct Parameters {
     values: BTreeMap<String, String>,
     /// For each keyword whose value came from the environment, the name of the variable.
     variables: BTreeMap<&'static str, &'static str>,
-    /// The URL's values when it is parsed as a web address, where `+` is a space and `#` starts a fragment.
-    web_values: BTreeMap<String, String>,
     pub(super) source: Source,
 }
 
 impl Parameters {
     /// Parses a connection string and fills in defaults. Logs a warning for each parameter that the broker ignores.
     pub(super) fn read(text: &str, source: Source) -> Result<Parameters, SettingError> {
-        let (values, web_values) = match syntax::without_scheme(text) {
-            Some(url) => url_values(url)?,
-            None => (by_keyword(syntax::keywords(text)?), BTreeMap::new()),
-        };
+        let values = by_keyword(syntax::without_scheme(text).map_or_else(|| syntax::keywords(text), syntax::url)?);
         for keyword in values.keys().filter(|keyword| !keywords::is_known(keyword)) {
             if syntax::without_scheme(text).is_none() {
                 return Err(SettingError::new(format!("\"{keyword}\""), "is not a connection parameter"));
@@ -74,7 +68,7 @@ impl Parameters {
                 tracing::warn!("ignoring the unknown connection parameter \"{keyword}\"");
             }
         }
-        let mut parameters = Parameters { values, variables: BTreeMap::new(), web_values, source };
+        let mut parameters = Parameters { values, variables: BTreeMap::new(), source };
         parameters.add_defaults()?;
         parameters.warn_of_unsupported();
         Ok(parameters)
@@ -141,14 +135,6 @@ impl Parameters {
         self.values.contains_key(keyword)
     }
 
-    /// Returns the path that a parameter names. If that file is missing but exists with each `+` decoded as a space,
-    /// returns the decoded path.
-    pub(super) fn file(&self, keyword: &str) -> Option<&str> {
-        let written = self.get(keyword)?;
-        let web = self.web_values.get(keyword).filter(|web| Path::new(web).exists() && !Path::new(written).exists());
-        Some(web.map_or(written, String::as_str))
-    }
-
     /// The timeout of one connection attempt, or `None` for no limit.
     pub(super) fn connect_timeout(&self) -> Option<Duration> {
         let Ok(seconds) = self.get("connect_timeout")?.trim().parse::<i32>() else {
@@ -170,34 +156,9 @@ impl Parameters {
     pub(super) fn ignore(&self, keyword: &str, problem: &str) {
         tracing::warn!("ignoring the connection parameter {}: it {problem}", self.name(keyword));
     }
-
-    /// Returns an error for a parameter with an invalid value. If the value came from an environment variable, it logs
-    /// a warning instead, because older broker versions tolerated such values.
-    pub(super) fn reject(&self, keyword: &str, problem: &str) -> Result<(), SettingError> {
-        if !self.variables.contains_key(keyword) {
-            return Err(self.error(keyword, problem));
-        }
-        self.ignore(keyword, problem);
-        Ok(())
-    }
 }
 
 type Values = BTreeMap<String, String>;
-
-/// Parses a URL twice: by libpq's rules, and as a web address, where `+` is a space and `#` starts a fragment.
-fn url_values(url: &str) -> Result<(Values, Values), SettingError> {
-    let web = syntax::url(url, Dialect::Web).map(by_keyword).unwrap_or_default();
-    let mut values = by_keyword(syntax::url(url, Dialect::Libpq)?);
-    // Strip a trailing `#fragment` from these parameters, whose valid values never contain `#`.
-    for keyword in ["host", "hostaddr", "port", "sslmode", "statement-cache-capacity"] {
-        if let Some(value) = values.get_mut(keyword).filter(|value| !value.starts_with(['/', '@']))
-            && let Some(fragment) = value.find('#')
-        {
-            value.truncate(fragment);
-        }
-    }
-    Ok((values, web))
-}
 
 /// Builds a map in which the last value of each keyword wins. The values of `options` and `options[name]` are
 /// concatenated instead.

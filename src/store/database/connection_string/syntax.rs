@@ -9,28 +9,19 @@ use super::SettingError;
 /// Keywords and values, in the order of the text.
 pub(super) type Pairs = Vec<(String, String)>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dialect {
-    /// `+` and `#` are ordinary characters.
-    Libpq,
-    /// `+` in the query means a space, and `#` ends the URL, as in a web address. Many URL libraries produce this form.
-    Web,
-}
-
 /// The URL without its scheme, or `None` if the text is not a PostgreSQL URL.
 pub(super) fn without_scheme(text: &str) -> Option<&str> {
     text.strip_prefix("postgresql://").or_else(|| text.strip_prefix("postgres://"))
 }
 
-/// Reads `[user[:password]@][host[:port][,...]][/dbname][?keyword=value[&...]]`.
-pub(super) fn url(text: &str, dialect: Dialect) -> Result<Pairs, SettingError> {
+/// Reads `[user[:password]@][host[:port][,...]][/dbname][?keyword=value[&...]]`. Unlike in a web address,
+/// `+` and `#` are ordinary characters.
+pub(super) fn url(text: &str) -> Result<Pairs, SettingError> {
     // A URL from a secret store often ends in a line break.
     let text = text.trim_end().replace(['\t', '\r', '\n'], "");
-    let text = if dialect == Dialect::Web { split(&text, '#').0 } else { &text };
-    let (credentials, rest) = split_credentials(text);
+    let (credentials, rest) = split_credentials(&text);
     let (rest, query) = split(rest, '?');
     let (servers, database) = split(rest, '/');
-    let database = if dialect == Dialect::Web { database.trim_start_matches('/') } else { database };
     let (user, password) = split(credentials, ':');
     let (hosts, ports): (Vec<&str>, Vec<&str>) = servers.split(',').map(host_and_port).collect::<Result<_, _>>()?;
     let (hosts, ports) = (hosts.join(","), ports.join(","));
@@ -44,7 +35,6 @@ pub(super) fn url(text: &str, dialect: Dialect) -> Result<Pairs, SettingError> {
         }
     }
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let pair = if dialect == Dialect::Web { pair.replace('+', " ") } else { pair.to_owned() };
         // Ignore a parameter without `=`. It may be part of a password, and the warning about unknown keywords would
         // print it.
         let (keyword, value) = pair.split_once('=').unwrap_or_default();

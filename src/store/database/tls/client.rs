@@ -10,8 +10,9 @@ use openssl::pkey::PKey;
 use openssl::ssl::{SslContextBuilder, SslFiletype, SslMethod, SslMode, SslVerifyMode, SslVersion};
 use openssl::x509::store::{X509Lookup, X509StoreBuilder};
 use openssl::x509::verify::X509VerifyFlags;
-use openssl::x509::{X509, X509Crl, X509StoreContextRef, X509VerifyResult};
+use openssl::x509::{X509, X509Crl};
 
+use crate::input::pem::explain_missing;
 use crate::store::database::connection_string::SettingError;
 
 /// Mozilla's root certificates. They are compiled in, because a container image may have no trust store.
@@ -60,9 +61,9 @@ pub(super) struct ClientSettings {
     /// Whether a certificate revocation list has ever been found. From then on, a connection fails if the list is
     /// missing. All clones share this flag.
     pub(super) has_seen_revocation_list: Arc<AtomicBool>,
-    /// Whether an intermediate certificate in the `sslrootcert` file is trusted even if its root certificate is
-    /// missing.
-    pub(super) allows_partial_chain: bool,
+    /// Whether a connection fails if the root file has been removed. If TLS is optional, verification is skipped instead,
+    /// as in libpq, because a failed handshake would lead to plaintext.
+    pub(super) needs_root_file: bool,
     pub(super) checks_name: bool,
     /// Whether the host name is sent in the handshake (SNI).
     pub(super) sends_name: bool,
@@ -101,23 +102,25 @@ impl Pem {
         }
     }
 
-    /// Parses the certificates in PEM text, or in a file that OpenSSL's own loader has rejected. Unlike OpenSSL, this
-    /// tolerates any white space and skips damaged certificates, as older versions of the broker did.
+    /// The error for certificates that OpenSSL could not load.
+    fn unusable(&self, keyword: &str) -> SettingError {
+        match self.read(keyword) {
+            Ok(bytes) => self.error(keyword, explain_missing(&bytes, "certificate")),
+            Err(unreadable) => unreadable,
+        }
+    }
+
     fn certificates(&self, keyword: &str) -> Result<Vec<X509>, SettingError> {
-        let decode = |block: &str| {
-            let base64: String = block.split_once("-----END")?.0.split_whitespace().collect();
-            X509::from_der(&openssl::base64::decode_block(&base64).ok()?).ok()
-        };
-        let text = String::from_utf8_lossy(&self.read(keyword)?).into_owned();
-        let found: Vec<X509> = text.split("-----BEGIN CERTIFICATE-----").skip(1).filter_map(decode).collect();
-        let problem = || crate::input::pem::explain_missing(text.as_bytes(), "certificate");
-        if found.is_empty() { Err(self.error(keyword, problem())) } else { Ok(found) }
+        let found = X509::stack_from_pem(&self.read(keyword)?).ok().filter(|found| !found.is_empty());
+        found.ok_or_else(|| self.unusable(keyword))
     }
 }
 
 impl Identity {
     pub(super) fn load(&self, context: &mut SslContextBuilder) -> Result<(), SettingError> {
-        if !matches!(&self.certificate, Pem::File(path) if context.set_certificate_chain_file(path).is_ok()) {
+        if let Pem::File(path) = &self.certificate {
+            context.set_certificate_chain_file(path).map_err(|_| self.certificate.unusable("sslcert"))?;
+        } else {
             let mut chain = self.certificate.certificates("sslcert")?.into_iter();
             chain.next().map_or(Ok(()), |leaf| context.set_certificate(&leaf))?;
             chain.try_for_each(|issuer| context.add_extra_chain_cert(issuer))?;
@@ -129,15 +132,10 @@ impl Identity {
             |mut buffer: &mut [u8]| Ok(std::io::Write::write(&mut buffer, self.password.as_bytes()).unwrap_or(0));
         let key = PKey::private_key_from_pem_callback(&bytes, password)
             .or_else(|_| PKey::private_key_from_der(&bytes))
-            .or_else(|_| PKey::private_key_from_pem_callback(without_blank_lines(&bytes).as_bytes(), password))
             .map_err(|_| source.error("sslkey", "contains no private key, or one that sslpassword does not decrypt"))?;
         let matched = context.set_private_key(&key).and_then(|()| context.check_private_key());
         matched.map_err(|_| source.error("sslkey", "does not belong to the certificate in sslcert"))
     }
-}
-
-fn without_blank_lines(pem: &[u8]) -> String {
-    String::from_utf8_lossy(pem).split_inclusive('\n').filter(|line| !line.trim().is_empty()).collect()
 }
 
 impl ClientSettings {
@@ -156,7 +154,11 @@ impl ClientSettings {
             identity.load(&mut context)?;
             context.set_security_level(level);
         }
-        let Some(authorities) = &self.authorities else { return Ok(context) };
+        let authorities = match &self.authorities {
+            None => return Ok(context),
+            Some(Authorities::Only(pem)) if !self.needs_root_file && !pem.exists() => return Ok(context),
+            Some(authorities) => authorities,
+        };
         context.set_verify(SslVerifyMode::PEER);
         trust(&mut context, authorities)?;
         let store = context.cert_store_mut();
@@ -172,49 +174,32 @@ impl ClientSettings {
             }
             store.set_flags(X509VerifyFlags::CRL_CHECK | X509VerifyFlags::CRL_CHECK_ALL)?;
         }
-        if self.allows_partial_chain {
-            store.set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
-            context.set_verify_callback(SslVerifyMode::PEER, |is_valid, check| is_valid || excuse_anchor(check));
-        }
         Ok(context)
     }
 }
 
-/// Clears a revocation check error on the last certificate of a chain, and returns whether it did so. If that
-/// certificate is a trusted intermediate, its check cannot succeed, because its issuer is not in the `sslrootcert`
-/// file.
-fn excuse_anchor(check: &mut X509StoreContextRef) -> bool {
-    let is_anchor = check.chain().is_some_and(|chain| chain.len() == check.error_depth() as usize + 1);
-    // OpenSSL's error codes for a revocation list that is missing (3), has a bad signature (8) or has no known issuer
-    // (33).
-    let is_excused = is_anchor && matches!(check.error().as_raw(), 3 | 8 | 33);
-    if is_excused {
-        check.set_error(X509VerifyResult::OK);
-    }
-    is_excused
-}
-
 fn trust(context: &mut SslContextBuilder, authorities: &Authorities) -> Result<(), SettingError> {
-    let mut roots = Vec::new();
-    if let Authorities::Only(pem) | Authorities::PublicAnd(pem) = authorities
-        && !matches!(pem, Pem::File(path) if pem.exists() && context.set_ca_file(path).is_ok())
-    {
-        roots = pem.certificates("sslrootcert")?;
+    if let Authorities::Only(pem) | Authorities::PublicAnd(pem) = authorities {
+        if let Pem::File(path) = pem
+            && pem.exists()
+        {
+            context.set_ca_file(path).map_err(|_| pem.unusable("sslrootcert"))?;
+        } else {
+            pem.certificates("sslrootcert")?.into_iter().try_for_each(|one| context.cert_store_mut().add_cert(one))?;
+        }
+        // A chain may end at an intermediate authority only if no root is given. OpenSSL would otherwise stop there, and
+        // skip the revocation lists and constraints of the authorities above it.
+        let is_root = |one: &X509| one.subject_name_hash() == one.issuer_name_hash();
+        if pem.certificates("sslrootcert").is_ok_and(|all| !all.iter().any(is_root)) {
+            context.cert_store_mut().set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
+        }
     }
     match authorities {
         Authorities::Only(_) => {}
-        Authorities::System if *HAS_SYSTEM_STORE => {
-            context.set_default_verify_paths()?;
-            // OpenSSL ignores a certificate directory that `openssl rehash` has not prepared. Load its files here,
-            // because older broker versions accepted such directories.
-            let directories = std::env::var_os("SSL_CERT_DIR").unwrap_or_default();
-            let files = std::env::split_paths(&directories).flat_map(|directory| files_at(&directory));
-            let unhashed = files.filter(|file| !file.ends_with(".0"));
-            roots.extend(unhashed.flat_map(|file| Pem::File(file).certificates("")).flatten());
-        }
-        _ => roots.extend(PUBLIC_ROOTS.iter().cloned()),
+        Authorities::System if *HAS_SYSTEM_STORE => context.set_default_verify_paths()?,
+        _ => PUBLIC_ROOTS.iter().try_for_each(|root| context.cert_store_mut().add_cert(root.clone()))?,
     }
-    Ok(roots.into_iter().try_for_each(|root| context.cert_store_mut().add_cert(root))?)
+    Ok(())
 }
 
 /// Whether the file at `path`, or any file in the directory at `path`, holds at least one intact certificate revocation

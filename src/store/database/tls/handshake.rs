@@ -4,10 +4,9 @@
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Once;
 
 use openssl::nid::Nid;
-use openssl::ssl::Ssl;
+use openssl::ssl::{Ssl, SslVerifyMode};
 use openssl::x509::{X509Ref, X509VerifyResult};
 use sqlx::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,50 +19,31 @@ use crate::store::database::connection_string::{Host, SettingError};
 
 /// The message that asks PostgreSQL for TLS: its length, and the request code.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-/// OpenSSL's error code for a certificate chain that ends at a trusted intermediate authority instead of a root.
-const ENDS_AT_INTERMEDIATE: i32 = 2;
 
-/// Opens a TLS connection and verifies the server. For compatibility, it retries with relaxed settings in two cases:
-/// the file of trusted certificates holds only an intermediate authority, or the server supports none of the configured
-/// TLS versions.
+/// Opens a TLS connection and verifies the server.
 pub(super) async fn connect(
     settings: &ClientSettings,
     address: &str,
     host: &Host,
 ) -> Result<SslStream<TcpStream>, Error> {
-    static VERSION_WARNING: Once = Once::new();
-    let mut current = settings.clone();
-    let stream = loop {
-        let socket = request_tls(address, host.port).await?;
-        let (settings, name) = (current.clone(), host.name.clone());
-        let session = tokio::task::spawn_blocking(move || session(&settings, &name)).await.map_err(io::Error::other)?;
-        let mut stream = SslStream::new(session.map_err(TlsError::from)?, socket).map_err(io::Error::other)?;
-        let Err(error) = Pin::new(&mut stream).connect().await else { break stream };
+    let socket = request_tls(address, host.port).await?;
+    let (own, name) = (settings.clone(), host.name.clone());
+    let session = tokio::task::spawn_blocking(move || session(&own, &name)).await.map_err(io::Error::other)?;
+    let mut stream = SslStream::new(session.map_err(TlsError::from)?, socket).map_err(io::Error::other)?;
+    if let Err(error) = Pin::new(&mut stream).connect().await {
         // OpenSSL reports a verification result even if verification is off, so check that it is on.
         let verdict = stream.ssl().verify_result();
-        if current.authorities.is_some() && verdict != X509VerifyResult::OK {
-            if verdict.as_raw() != ENDS_AT_INTERMEDIATE || std::mem::replace(&mut current.allows_partial_chain, true) {
-                return Err(TlsError::of_certificate(verdict).into());
-            }
-        } else if let Some(failure) = TlsError::of_protocol(&error) {
-            if std::mem::take(&mut current.versions) == [None, None] {
-                return Err(failure.into());
-            }
-        } else {
-            return Err(error.into_io_error().unwrap_or_else(|_| ErrorKind::UnexpectedEof.into()).into());
+        if stream.ssl().verify_mode().contains(SslVerifyMode::PEER) && verdict != X509VerifyResult::OK {
+            return Err(TlsError::of_certificate(verdict).into());
         }
-    };
+        return Err(match TlsError::of_protocol(&error) {
+            Some(failure) => failure.into(),
+            None => error.into_io_error().unwrap_or_else(|_| ErrorKind::UnexpectedEof.into()).into(),
+        });
+    }
     if settings.checks_name && !stream.ssl().peer_certificate().is_some_and(|leaf| is_for_host(&leaf, &host.name)) {
         let problem = "the server's certificate does not match the host name (see sslmode)";
         return Err(TlsError::Handshake(problem.to_owned()).into());
-    }
-    if current.versions != settings.versions {
-        let version = stream.ssl().version_str();
-        VERSION_WARNING.call_once(|| {
-            tracing::warn!(
-                "ssl_min_protocol_version or ssl_max_protocol_version is NOT ENFORCED: the server needs {version}"
-            );
-        });
     }
     Ok(stream)
 }

@@ -75,10 +75,10 @@ impl TlsPolicy {
             revocation_lists: revocation_lists(parameters, authorities.is_some(), reads_home),
             has_seen_revocation_list: Default::default(),
             authorities,
+            needs_root_file: mode >= Mode::Require,
             checks_name: mode == Mode::VerifyFull,
             identity: identity(parameters),
             sends_name: parameters.get("sslsni").is_none_or(|value| value.starts_with('1')),
-            allows_partial_chain: false,
             versions: ["ssl_min_protocol_version", "ssl_max_protocol_version"]
                 .map(|keyword| version(parameters, keyword)),
         };
@@ -136,19 +136,7 @@ impl TlsPolicy {
         host: &Host,
         log_in: impl FnOnce(String) -> F,
     ) -> Result<T, sqlx::Error> {
-        let mut client = self.client.clone();
-        // If TLS is optional and the root certificate file has been removed, skip verification as libpq does. Otherwise
-        // the handshake would fail and the connection would fall back to plaintext.
-        let is_removed = |trusted: &mut Authorities| {
-            self.mode < Mode::Require && matches!(trusted, Authorities::Only(pem) if !pem.exists())
-        };
-        client.authorities.take_if(is_removed);
-        let mut stream = handshake::connect(&client, address, host).await;
-        // The file can also disappear during the handshake.
-        if stream.is_err() && client.authorities.take_if(is_removed).is_some() {
-            stream = handshake::connect(&client, address, host).await;
-        }
-        relay::log_in_through(stream?, host.port, log_in).await
+        relay::log_in_through(handshake::connect(&self.client, address, host).await?, host.port, log_in).await
     }
 }
 
@@ -170,7 +158,7 @@ impl TlsSettings {
 fn stated_mode(parameters: &Parameters) -> Result<Mode, SettingError> {
     let mode = parameters.get("sslmode").and_then(|name| name.parse::<Mode>().ok());
     if mode.is_none() && parameters.has("sslmode") {
-        parameters.reject("sslmode", "must be disable, allow, prefer, require, verify-ca or verify-full")?;
+        return Err(parameters.error("sslmode", "must be disable, allow, prefer, require, verify-ca or verify-full"));
     }
     if parameters.get("sslrootcert") != Some("system") || parameters.source == Source::Generated {
         return Ok(mode.unwrap_or(Mode::Prefer));
@@ -187,8 +175,7 @@ fn stated_mode(parameters: &Parameters) -> Result<Mode, SettingError> {
     Ok(Mode::VerifyFull)
 }
 
-/// Whether the connection string sets `ssl=true` or `requiressl=1`. For compatibility, neither option rejects a server
-/// without TLS.
+/// Whether the connection string sets `ssl=true` or `requiressl=1`. Neither option rejects a server without TLS.
 fn expects_tls(parameters: &Parameters, mode: Mode) -> bool {
     let mut expects = false;
     for (keyword, on, off) in [("ssl", "true", "false"), ("requiressl", "1", "0")] {
@@ -214,7 +201,7 @@ fn expects_tls(parameters: &Parameters, mode: Mode) -> bool {
 
 /// The authorities that must have signed the server's certificate, or `None` if any certificate is accepted.
 fn authorities(parameters: &Parameters, mode: Mode, variable: Option<String>, reads_home: bool) -> Option<Authorities> {
-    let (named, must_verify) = (parameters.file("sslrootcert"), mode >= Mode::VerifyCa);
+    let (named, must_verify) = (parameters.get("sslrootcert"), mode >= Mode::VerifyCa);
     if mode == Mode::Disable || (parameters.source == Source::Generated && !must_verify) {
         return None;
     }
@@ -260,7 +247,7 @@ fn version(parameters: &Parameters, keyword: &str) -> Option<SslVersion> {
 fn revocation_lists(parameters: &Parameters, verifies: bool, reads_home: bool) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for keyword in ["sslcrl", "sslcrldir"] {
-        let Some(path) = parameters.file(keyword).map(PathBuf::from) else { continue };
+        let Some(path) = parameters.get(keyword).map(PathBuf::from) else { continue };
         if !verifies {
             parameters.ignore(keyword, "has no effect unless the certificate is verified");
         } else if !client::has_revocation_list(&path) {
@@ -281,7 +268,7 @@ fn identity(parameters: &Parameters) -> Option<Identity> {
     }
     let file = |keyword, default| {
         let default = home_file(default).filter(|_| parameters.source == Source::User);
-        parameters.file(keyword).map(Pem::new).or(default)
+        parameters.get(keyword).map(Pem::new).or(default)
     };
     let is_named = parameters.get("sslcert").is_some();
     let Some(certificate) = file("sslcert", ".postgresql/postgresql.crt").filter(Pem::exists) else {
