@@ -25,7 +25,7 @@
 //! | `console` | The pages of the web console |
 //! | `openapi` | Converting route declarations to the OpenAPI document |
 //! | `table` | The list of all routes |
-//! | `middleware` | The checks, metrics and traces around handlers, and the bypass of the router |
+//! | `middleware` | The checks, metrics and traces around handlers |
 //! | `throttle` | Slowing down clients that send many bad requests |
 //! | `router` | Assembling the routes and the middleware |
 //! | `connection` | Accepting and serving connections, with TLS and HTTP/2 |

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery};
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use percent_encoding::percent_decode_str;
 use uuid::Uuid;
 
 use super::error::{ApiError, ApiResult, custom_error};
@@ -58,16 +57,11 @@ pub async fn pop_queue(
     caller: Caller,
     credential: Credential,
     handoff: Option<Extension<Handoff>>,
-    uri: Uri,
+    Path(queue): Path<String>,
+    query: Query,
 ) -> ApiResult {
-    // Decode the queue name by hand, as most pops bypass the router that `Path` needs. Middleware has validated the
-    // escapes.
-    let queue = percent_decode_str(uri.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
     check_name("queue", &queue)?;
-    let (scope, query) = (Scope::Queue(caller.queue(&queue).to_owned()), Query::parse(uri.query())?);
-    // The URI references the connection's read buffer, which a long poll must not keep alive.
-    drop(uri);
-    begin(state, credential, handoff, scope, query).await
+    begin(state, credential, handoff, Scope::Queue(caller.queue(&queue).to_owned()), query).await
 }
 
 pub async fn pop_partition(

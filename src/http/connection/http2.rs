@@ -29,7 +29,7 @@ use super::steady_body::SteadyBody;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerError;
 use crate::http::error::ApiResult;
-use crate::http::middleware::direct::Routes;
+use crate::http::router::Routes;
 use crate::http::state::AppState;
 use crate::http::throttle::clients::Remote;
 

@@ -90,21 +90,13 @@ where
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        self.entry.enter(&mut self.inner, request)
+        let meter = Some(Metered::start(&request));
+        EntryFuture { meter, is_get: request.method().is_safe(), stage: self.entry.admit(&mut self.inner, request) }
     }
 }
 
 impl Entry {
-    /// Starts the request's metrics, checks its origin, size, token and path, and then passes it to `inner`.
-    pub fn enter<S>(&self, inner: &mut S, request: Request) -> EntryFuture<S::Future>
-    where
-        S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
-        S::Future: Send,
-    {
-        let meter = Some(Metered::start(&request));
-        EntryFuture { meter, is_get: request.method().is_safe(), stage: self.admit(inner, request) }
-    }
-
+    /// Checks the request's origin, size, token and path, and then passes it to `inner`.
     fn admit<S>(&self, inner: &mut S, mut request: Request) -> Stage<S::Future>
     where
         S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,

@@ -1,6 +1,5 @@
-//! The checks and metrics that run before a handler, and the shortcut by which push, pop and ack skip the router.
+//! The checks and metrics that run before a handler.
 
-pub mod direct;
 pub mod entry;
 pub mod fenced;
 pub mod metered;

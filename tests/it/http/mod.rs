@@ -3,11 +3,11 @@
 mod bad_input;
 mod clients;
 mod compressed;
-mod direct;
 mod health;
 mod hostile;
 mod probes;
 mod protocol_pages;
+mod routing;
 mod safeguards;
 mod spellings;
 mod traces_exported;

@@ -1,12 +1,10 @@
-//! Pushes, pops and acks skip the router unless it has an optional layer (`src/http/middleware/direct.rs`). Clients see no difference.
+//! Which methods and paths reach the handlers of push, pop and ack.
 
-use crate::harness::{Road, TestBroker, exchange};
+use crate::harness::{TestBroker, exchange};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn responses_are_the_same_with_and_without_the_router() {
-    let direct = TestBroker::start().await;
-    let routed =
-        TestBroker::tuned(Road::Fused, |config| config.http.cors_origins = vec!["https://page.example".into()]).await;
+async fn only_the_exact_method_and_path_reach_a_handler() {
+    let broker = TestBroker::start().await;
     let requests = [
         ("POST /api/v1/push", r#"{"items":[]}"#, 201),
         ("POST /api/v1/push?x=1", "{", 400),
@@ -27,15 +25,9 @@ async fn responses_are_the_same_with_and_without_the_router() {
     ];
     for (line, body, status) in requests {
         let head = format!("{line} HTTP/1.1\r\nHost: regent\r\nConnection: close\r\nContent-Length: {}", body.len());
-        let mut seen = Vec::new();
-        for broker in [&direct, &routed] {
-            let mut reply = exchange(broker.address, format!("{head}\r\n\r\n{body}").as_bytes()).await;
-            reply.headers.retain(|(name, _)| !["date", "vary", "access-control-expose-headers"].contains(&&**name));
-            reply.headers.sort();
-            seen.push((reply.status, reply.headers, String::from_utf8(reply.body).unwrap()));
-        }
-        assert_eq!(seen[0], seen[1], "{line}");
-        assert_eq!(seen[0].0, status, "{line}");
-        assert!(!line.contains("%2F") || seen[0].2.contains(r#""queue":"a/b+é""#), "{}", seen[0].2);
+        let reply = exchange(broker.address, format!("{head}\r\n\r\n{body}").as_bytes()).await;
+        let text = String::from_utf8(reply.body).unwrap();
+        assert_eq!(reply.status, status, "{line}: {text}");
+        assert!(!line.contains("%2F") || text.contains(r#""queue":"a/b+é""#), "{text}");
     }
 }
