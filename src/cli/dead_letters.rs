@@ -138,6 +138,7 @@ impl Filter {
             ("letters", letters.as_deref()),
         ]);
         let response = broker.get(&format!("/api/v1/dlq/causes{path}")).await?;
+        // A broker that ignored the filter would go on to replay or delete the dead letters of every partition.
         if self.partition.is_some() && response["partition"].is_null() {
             return Err(Failure::Failed("The broker is too old to select dead letters by partition.".to_owned()));
         }
@@ -307,7 +308,7 @@ async fn run_job(
         "delete" => ("permanently delete", Confirm::Always),
         _ => (act, if is_unfiltered { Confirm::Always } else { Confirm::OnTerminal }),
     };
-    // Scripts keep the released default, which is all groups.
+    // A script gets the API's default, which is all groups.
     let is_narrowed = act == "replay" && target.may_repeat() && !target.all_groups && will_ask(out, confirm);
     target.only_failed_group |= is_narrowed;
     if !out.is_json && total > 0 {
@@ -377,8 +378,8 @@ fn outcome(job: &Value) -> String {
 
 async fn list_letters(which: &Filter, limit: u16, broker: &Broker, out: &mut Out) -> CliResult {
     let response = which.fetch(broker, Some(limit)).await?;
-    let too_old = || Failure::Failed("The broker is too old to list single dead letters.".to_owned());
-    let letters = response["letters"].as_array().ok_or_else(too_old)?;
+    let letters = response["letters"].as_array();
+    let letters = letters.ok_or_else(|| Failure::Failed("the broker's response has no letters".to_owned()))?;
     if letters.is_empty() {
         which.explained_causes(broker).await?;
     }

@@ -184,9 +184,8 @@ impl Group {
     }
 }
 
-/// Prints nothing for an older broker, which does not report consumers.
 fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
-    for entry in entries.iter().filter(|entry| entry["consumers"].is_object()) {
+    for entry in entries {
         let (queue, consumers) = (text_of(&entry["queueName"]), &entry["consumers"]);
         let (waiting, holding) = (count(&consumers["waiting"]), count(&consumers["holdingLeases"]));
         out.line(format!("Consumers of {queue}: {waiting} waiting, {holding} holding leases."))?;
@@ -196,9 +195,6 @@ fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
                 ["severity", "since", "found", "remedy", "command"].map(|key| text_of(&problem[key]));
             out.line(format!("  {} since {since}: {found}", severity.to_uppercase()))?;
             out.line(format!("    {remedy} {command}").trim_end())?;
-        }
-        if consumers["problems"].is_null() {
-            items(&consumers["advice"]).iter().try_for_each(|advice| out.line(format!("  {}", text_of(advice))))?;
         }
         out.line("")?;
     }

@@ -59,13 +59,16 @@ impl GroupJobs {
 
     /// Returns the first page of each queue and state that has jobs. A failure does not hide the rest of the report.
     pub async fn pages(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
-        // An older broker lacks the route for all queues.
-        if let [first, _, ..] = entries
-            && let Ok(pages) = self.pages_of_all(&text_of(&first["name"]), entries, broker).await
-        {
-            return pages;
+        match entries {
+            [] => Vec::new(),
+            [entry] => self.pages_of_one(entry, broker).await,
+            [first, ..] => {
+                self.pages_of_all(&text_of(&first["name"]), entries, broker).await.unwrap_or_else(|failure| {
+                    note(&format!("Could not list the jobs: {failure}"));
+                    Vec::new()
+                })
+            }
         }
-        self.pages_of_each(entries, broker).await
     }
 
     async fn pages_of_all(&self, group: &str, entries: &[Value], broker: &Broker) -> CliResult<Vec<Value>> {
@@ -86,27 +89,23 @@ impl GroupJobs {
             let Some(queue) = listed["stoppedAt"].as_str() else { return Ok(pages) };
             let entry = entries.iter().find(|entry| entry["queueName"] == queue).cloned();
             let entry = entry.unwrap_or_else(|| json!({"name": group, "queueName": queue}));
-            pages.extend(self.pages_of_each(&[entry], broker).await);
+            pages.extend(self.pages_of_one(&entry, broker).await);
             // An empty parameter counts as absent, and would start the list again.
             after = Some(queue.max("\u{1}").to_owned());
         }
     }
 
-    async fn pages_of_each(&self, entries: &[Value], broker: &Broker) -> Vec<Value> {
+    async fn pages_of_one(&self, entry: &Value, broker: &Broker) -> Vec<Value> {
         let mut pages = Vec::new();
-        for entry in entries {
-            // An older broker rejects the state `waiting`, and reports no such jobs.
-            for state in STATES.into_iter().filter(|state| *state != "waiting" || entry["waitingJobs"].is_number()) {
-                let filter = query(&[("state", Some(state)), ("partition", self.partition.as_deref())]);
-                match broker.get(&format!("{}{filter}", jobs_path(entry))).await {
-                    Ok(page) if page["total"] == 0 => {}
-                    Ok(page) => pages.push(json!({
-                        "queueName": entry["queueName"], "state": state, "total": page["total"], "jobs": page["jobs"],
-                    })),
-                    // An older broker lacks the route.
-                    Err(failure) if failure.is_not_found() => {}
-                    Err(failure) => note(&format!("Could not list the {state} jobs: {failure}")),
-                }
+        // The entry has `waitingJobs` only if there are any, which saves a request.
+        for state in STATES.into_iter().filter(|state| *state != "waiting" || entry["waitingJobs"].is_number()) {
+            let filter = query(&[("state", Some(state)), ("partition", self.partition.as_deref())]);
+            match broker.get(&format!("{}{filter}", jobs_path(entry))).await {
+                Ok(page) if page["total"] == 0 => {}
+                Ok(page) => pages.push(json!({
+                    "queueName": entry["queueName"], "state": state, "total": page["total"], "jobs": page["jobs"],
+                })),
+                Err(failure) => note(&format!("Could not list the {state} jobs: {failure}")),
             }
         }
         pages

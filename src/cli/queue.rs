@@ -185,11 +185,6 @@ impl Queue {
         for (name, value) in &self.set {
             options.insert(name.trim().to_owned(), options::typed(name.trim(), value.trim()));
         }
-        for (name, value) in &mut options {
-            if let (Some(setting), Some(text)) = (setting(name), value.as_str()) {
-                *value = options::translated(setting, text)?;
-            }
-        }
         Ok(options)
     }
 
@@ -221,10 +216,11 @@ impl Queue {
             action.push_str(&format!(", which may permanently delete some of its {} messages", count(stored)));
             confirm = Confirm::OnTerminal;
         }
-        for (option, what) in
-            [("deadLetterRetentionSeconds", "old dead letters"), ("groupExpirySeconds", "unused groups")]
-        {
-            if before.is_some() && options.get(option).is_some_and(|value| !value.is_null() && plain(value) != "0") {
+        for (option, seconds, what) in [
+            ("deadLetterRetentionSeconds", planned.dead_letter_retention_seconds, "old dead letters"),
+            ("groupExpirySeconds", planned.group_expiry_seconds, "unused groups"),
+        ] {
+            if before.is_some() && options.contains_key(option) && seconds > 0 {
                 action.push_str(&format!(", and permanently delete its {what}"));
                 confirm = Confirm::OnTerminal;
             }

@@ -96,16 +96,7 @@ impl Cell {
     /// Asks the cell for its id and the tenant's state.
     pub async fn open(broker: Broker, name: Option<String>, tenant: Uuid) -> CliResult<(Cell, TenantStatus)> {
         let mut cell = Cell { broker, id: String::new(), name, path: format!("/api/v1/system/tenants/{tenant}/state") };
-        let standing =
-            cell.tenant_status_within(FIRST_RETRY_MAX).await.map_err(|failure| match failure.is_not_found() {
-                true => {
-                    let which = cell.name.as_deref().unwrap_or("the source cell");
-                    Failure::Failed(format!(
-                        "The broker of {which} runs a version that cannot move tenants. Upgrade it first."
-                    ))
-                }
-                false => failure,
-            })?;
+        let standing = cell.tenant_status_within(FIRST_RETRY_MAX).await?;
         cell.id.clone_from(&standing.cell);
         Ok((cell, standing))
     }

@@ -130,13 +130,6 @@ impl Mover<'_> {
 
     /// Gets a new id for the tenant move from the target cell, which then refuses delayed requests with the old id.
     async fn renew_id(&self, current: &mut Option<Uuid>) -> CliResult<Uuid> {
-        // The target checks this again when it changes the id, but a broker of an older version does not.
-        if let Some(earlier) = *current {
-            let standing = self.target.tenant_status().await?;
-            if standing.in_state(&["importing"]).is_none_or(|state| state.move_id != earlier) {
-                return Err(replaced());
-            }
-        }
         self.wait_for_source().await?;
         let id = self.target.import(self.source, *current).await?;
         Ok(*current.insert(id))

@@ -3,8 +3,8 @@
 
 use serde_json::{Map, Value, json};
 
+use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::options::conflicts::expiry_before_delivery;
-use crate::broker::catalog::options::{ConfigureRequest, words};
 use crate::broker::console::QueueOptions;
 use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, Table, note};
@@ -72,14 +72,6 @@ pub fn typed(name: &str, text: &str) -> Value {
         }
         _ => text.into(),
     }
-}
-
-/// Translates the forms that older brokers reject, such as "forever" or `30/min`.
-pub fn translated(setting: &Setting, text: &str) -> CliResult<Value> {
-    if setting.kind != Kind::Rate {
-        return Ok(words::numeric(setting.key, text).into());
-    }
-    setting.parse(text).map_err(|why| Failure::Failed(format!("{}={text} is invalid. {why}", setting.key)))
 }
 
 fn request(options: Value) -> CliResult<ConfigureRequest> {

@@ -108,8 +108,13 @@ async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
         (0, "queue new --set leaseTime=30", "30 s"),
         (0, "queue new --set maxDeliveries=unlimited --set retryDelay=none", "not set"),
         (1, "queue new --set retryLimit=unlimited", "retryLimit"),
+        (0, "queue new --set groupExpirySeconds=7d --dry-run", "permanently delete its unused groups"),
     ];
     script(&broker, &steps).await;
+    for never in ["groupExpirySeconds=forever", "deadLetterRetentionSeconds=0s"] {
+        let said = says(&broker, 0, &["queue", "new", "--set", never, "--dry-run"]).await;
+        assert!(!said.contains("delete"), "{said}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
