@@ -8,14 +8,12 @@
 //! ```
 //! The transaction id is omitted if it equals the message id, which is the default.
 //!
-//! During a rolling upgrade, older brokers read the same database. They support neither message headers nor version 2.
-//! Version 1 therefore moves the headers to the end, into a zstd "skippable frame" that older brokers ignore:
+//! A segment is written as version 2 if any of its messages has headers, so that a search for headers can skip version 1.
+//! Releases up to 0.7 also stored headers in version 1, *detached* in a zstd "skippable frame". That form is still read:
 //!
 //! ```text
 //! stored   = 0x01 · 0x01 · zstd(body without headers) · skippable frame(0x01 · codec · [headers]*)
 //! ```
-//! Version 2 keeps the headers with their messages. It is used if a message is meant for only one consumer group. An
-//! older broker would deliver that message to every group, so it must be unable to read the segment.
 
 use std::cell::RefCell;
 use std::io::{Cursor, Write};
@@ -169,28 +167,7 @@ pub fn seal(body: &[u8], zstd_level: i32) -> Vec<u8> {
 
 /// Encodes a segment body for storage when some of its messages have headers.
 pub(in crate::broker) fn seal_with_headers(body: &[u8], zstd_level: i32) -> Vec<u8> {
-    seal_for_older_brokers(body, zstd_level).unwrap_or_else(|| seal_as(VERSION_INLINE_HEADERS, body, zstd_level))
-}
-
-/// Encodes a segment so that older broker versions can read it. The headers go into a zstd skippable frame, which those
-/// brokers ignore. Returns `None` if a message is for one consumer group only, because an older broker would deliver it
-/// to every group.
-fn seal_for_older_brokers(body: &[u8], zstd_level: i32) -> Option<Vec<u8>> {
-    let (mut bare, mut detached) = (Vec::with_capacity(body.len()), Vec::new());
-    let mut frames = FrameIter { body, at: 0 };
-    while frames.at < body.len() {
-        let frame = frames.bare_frame()?;
-        bare.extend_from_slice(frame);
-        if has_headers(frame) {
-            let headers = frames.text().filter(|headers| headers::only_group(headers).is_none())?;
-            put_bytes(&mut detached, headers.as_bytes());
-        }
-    }
-    let (mut stored, detached) = (compressed(VERSION, &bare, zstd_level)?, seal(&detached, zstd_level));
-    stored.extend_from_slice(&SKIPPABLE);
-    stored.extend_from_slice(&u32::try_from(detached.len()).ok()?.to_le_bytes());
-    stored.extend_from_slice(&detached);
-    Some(stored)
+    seal_as(VERSION_INLINE_HEADERS, body, zstd_level)
 }
 
 /// Puts separately stored headers (`detached`) back into their messages (`bare`), and returns the segment body.
@@ -428,6 +405,27 @@ mod tests {
             let whole = packed(&[Frame { transaction_id: Some("t"), payload: &[7; 600], headers, ..Frame::default() }]);
             let _ = Frames::open(&whole[..cut.min(whole.len())]).map(|f| f.iter().count());
             let _ = Frames::open(&noise).map(|f| f.iter().count());
+        }
+    }
+
+    /// A segment as release 0.7.0 stored it.
+    #[test]
+    fn detached_headers_are_read() {
+        let stored = hex::decode(concat!(
+            "010128b52ffd203d3d0100f81001a2f498f26e74419a68e57601fbd91f01610131002001620132112101330200a02bb0",
+            "9b4d502a4d18160000000100097b226b223a2276227d097b2278223a2279227d",
+        ))
+        .unwrap();
+        let frames = Frames::open(&stored).unwrap();
+        let read: Vec<_> =
+            frames.iter().map(Result::unwrap).map(|m| (m.transaction_id, m.payload, m.headers)).collect();
+        let expected: [(_, &[u8], _); 3] =
+            [(Some("a"), b"1", Some(r#"{"k":"v"}"#)), (Some("b"), b"2", None), (None, b"3", Some(r#"{"x":"y"}"#))];
+        assert_eq!(read, expected);
+        assert!(may_have_headers(&stored[..20], frames.bytes()));
+        for cut in 0..stored.len() {
+            let whole = Frames::open(&stored[..cut]).is_ok_and(|frames| frames.iter().flatten().count() == 3);
+            assert!(!whole, "cut at {cut}");
         }
     }
 

@@ -6,17 +6,16 @@ use std::io::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::SecondsFormat;
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
-use super::format::{Counts, HASHES, MESSAGE, PAUSE_REQUIREMENT, REQUIREMENT, Trailer, extend_checksum};
+use super::format::{Counts, HASHES, MESSAGE, Trailer, extend_checksum};
 use super::payloads;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::{Encryption, is_envelope};
-use crate::broker::messages::headers;
 use crate::broker::messages::segment::Frames;
 use crate::ids::{QueueName, TenantId};
-use crate::store::transfer::kinds::{CURSOR, Kind, QUEUE, STAGED};
+use crate::store::transfer::kinds::{Kind, STAGED};
 use crate::store::transfer::snapshot::{LogRow, Record};
 
 /// The partition that is being exported, with the range of offsets still to be written.
@@ -40,18 +39,6 @@ pub(super) struct Encoder {
     checksum: u64,
     counts: Counts,
     position: Option<Position>,
-    has_requirement: bool,
-    has_pause_requirement: bool,
-}
-
-/// Whether a record has a limit per partition, or the header `queen-wait`.
-fn needs_requirement(kind: &Kind, line: &str) -> bool {
-    if *kind != QUEUE && !line.contains("queen-wait") {
-        return false;
-    }
-    let record: Value = serde_json::from_str(line).unwrap_or_default();
-    ["maxConcurrencyPerPartition", "maxRatePerPartition"].iter().any(|limit| record[*limit].is_number())
-        || record["headers"].as_str().is_some_and(headers::waits_for_earlier)
 }
 
 fn string(out: &mut Vec<u8>, field: &str, text: &str) {
@@ -66,23 +53,7 @@ fn damaged(queue: &str, partition: &str, what: &str) -> BrokerError {
 
 impl Encoder {
     pub fn new(encryption: Encryption, tenant: TenantId, decrypts: bool) -> Encoder {
-        Encoder {
-            out: Vec::new(),
-            encryption,
-            tenant,
-            decrypts,
-            checksum: 0,
-            counts: Counts::new(),
-            position: None,
-            has_requirement: false,
-            has_pause_requirement: false,
-        }
-    }
-
-    fn write_requirement(&mut self) {
-        if !std::mem::replace(&mut self.has_requirement, true) {
-            self.line(&json!({"type": REQUIREMENT}).to_string());
-        }
+        Encoder { out: Vec::new(), encryption, tenant, decrypts, checksum: 0, counts: Counts::new(), position: None }
     }
 
     /// Appends a line to the export without adding it to the record counts in the final line.
@@ -116,14 +87,6 @@ impl Encoder {
     }
 
     pub fn record(&mut self, kind: &Kind, (line, payload, is_encrypted, queue): &Record) -> BrokerResult<()> {
-        if needs_requirement(kind, line) {
-            self.write_requirement();
-        }
-        // A name cannot match, because its quotes are escaped.
-        let has_pause = *kind == CURSOR && line.contains(r#""pausedUntil":""#);
-        if has_pause && !std::mem::replace(&mut self.has_pause_requirement, true) {
-            self.line(&json!({"type": PAUSE_REQUIREMENT}).to_string());
-        }
         self.count(kind.name, 1);
         let Some(payload) = payload else {
             self.line(line);
@@ -202,9 +165,6 @@ impl Encoder {
         let mut written = 0;
         for (offset, frame) in (row.base_offset..).zip(frames.iter()).skip(skipped) {
             let frame = frame.map_err(|error| unreadable(error.to_string()))?;
-            if frame.headers.is_some_and(headers::waits_for_earlier) {
-                self.write_requirement();
-            }
             let (out, mut buffer) = (&mut self.out, Uuid::encode_buffer());
             let (start, id) = (out.len(), &*frame.id.as_hyphenated().encode_lower(&mut buffer));
             out.extend_from_slice(br#"{"type":"message""#);

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::Transfers;
 use super::encode::Encoder;
-use super::format::{FIRST_VERSION, FORMAT, Header, Trailer, VERSION};
+use super::format::{FORMAT, Header, Trailer, VERSION};
 use super::payloads::key_check;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
@@ -79,10 +79,9 @@ impl Transfers {
             }
             snapshot.renew().await?;
         }
-        let version = if snapshot.needs_second_format().await? { VERSION } else { FIRST_VERSION };
         let header = Header {
             format: FORMAT.to_owned(),
-            version,
+            version: VERSION,
             id: Uuid::now_v7(),
             exported_at: Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true),
             broker_version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -10,16 +10,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) const FORMAT: &str = "regent-export";
 /// The latest version of the export format. The broker can also import all earlier versions.
 pub(super) const VERSION: u64 = 2;
-/// The version that release 0.3 reads. It is still written for data that needs nothing newer.
+/// In this version, the keys of stream state contain partition ids instead of a placeholder.
 pub(super) const FIRST_VERSION: u64 = 1;
 /// The value of the `type` field in an export line that holds a message.
 pub const MESSAGE: &str = "message";
 pub(super) const HASHES: &str = "hashes";
-/// The `type` of a line that precedes the first limit per partition or header `queen-wait`. Earlier releases would
-/// ignore those, but they refuse this line. The header's version cannot serve, because it is written before any
-/// message is read, and moves have none.
+/// The `type` of a line without data, with which releases 0.6 and 0.7 kept earlier releases from importing a file.
 pub(super) const REQUIREMENT: &str = "requiresRegent0.6";
-/// Like [`REQUIREMENT`], before the first cursor with a pause.
+/// Like [`REQUIREMENT`], in files of release 0.7.
 pub(super) const PAUSE_REQUIREMENT: &str = "requiresRegent0.7";
 /// The error message for a file that does not begin with a header.
 pub const FOREIGN: &str = "line 1: the input was not written by regent export, or was reformatted. To load plain JSON or CSV into a queue, use regent push";

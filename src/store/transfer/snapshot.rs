@@ -17,8 +17,8 @@ use super::log::{Span, time_at};
 use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
 use super::{READING, STATEMENT_MAX};
 use crate::ids::TenantId;
+use crate::store::Store;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
-use crate::store::{Store, optional_name};
 
 /// Begins an export's transaction. The timeouts are long, because a slow client makes the broker pause its reads.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; \
@@ -110,22 +110,6 @@ impl Snapshot {
                OR EXISTS (SELECT FROM queen.staged_messages WHERE tenant = $1 AND queue = $2), \
              EXISTS (SELECT FROM queen.staged_letters WHERE tenant = $1 AND ($2 IS NULL OR queue_name = $2))";
         let query = sqlx::query_as(sql).bind(self.tenant.0).bind(&self.queue);
-        within(self.response_timeout, query.fetch_one(&mut self.connection)).await
-    }
-
-    /// Whether a broker that knows only the first export format would misread the data. It would ignore the newer queue
-    /// options, and store the placeholders in state keys as they are.
-    pub async fn needs_second_format(&mut self) -> StoreResult<bool> {
-        let sql = concat!(
-            "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1 AND ",
-            optional_name!("name", "$2"),
-            " AND (was_unordered OR max_concurrency > 0 OR max_messages_per_second > 0 OR paused_groups <> '{}' \
-                 OR dead_letter_retention_seconds > 0 OR group_expiry_seconds > 0 OR max_stored_bytes > 0)) \
-             OR $2 IS NULL AND EXISTS (SELECT FROM queen.stream_queries s, \
-               LATERAL (SELECT FROM queen.stream_shards WHERE queen.index_key(state_id) = s.state_id \
-                 ORDER BY queen.index_key(wire_id) LIMIT 1) h WHERE s.tenant = $1)"
-        );
-        let query = sqlx::query_scalar(sql).bind(self.tenant.0).bind(&self.queue);
         within(self.response_timeout, query.fetch_one(&mut self.connection)).await
     }
 

@@ -20,7 +20,7 @@ async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
     for (bad, cause) in [
         (String::new(), "empty"),
         ("{\"total\": 1}\n".to_owned(), "line 1: the input was not written by regent export"),
-        (file.replace(r#""version":1"#, r#""version":3"#), "format version 3"),
+        (file.replace(r#""version":2"#, r#""version":3"#), "format version 3"),
         (without(7), "cut off: it ends after line 6"),
         (file[..file.len() - 150].to_owned(), "line 6: the line is cut off"),
         (without(5), "line 5: the offset does not continue"),

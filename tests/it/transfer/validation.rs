@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{edited, export, furnished, import, is_refused, keyed, store_window};
+use super::{edited, export, furnished, import, is_refused, keyed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_refuses_what_the_api_refuses() {
@@ -40,26 +40,6 @@ async fn a_delayed_push_to_the_queue_with_the_empty_name_can_be_restored() {
     source.post_json("/api/v1/push", &push).await.expect(201);
     import(&target, &[], &export(&source, &[]).await).await;
     assert!(export(&target, &[]).await.contains(r#""type":"timer""#));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_that_an_older_broker_would_misread_is_kept_from_it() {
-    let (source, target) = (keyed().await, keyed().await);
-    store_window(&source, 30).await;
-    let with_state = export(&source, &[]).await;
-    source.configure("jobs", json!({"ordered": false})).await;
-    source.configure("limited", json!({"maxConcurrency": 2})).await;
-    let older = "INSERT INTO queen.brokers (id, name, last_seen, knows_tenant_states) \
-         VALUES (gen_random_uuid(), 'previous', now() + interval '1 hour', true)";
-    target.db.execute(older).await;
-    for file in [with_state, export(&source, &["jobs"]).await, export(&source, &["limited"]).await] {
-        assert!(file.lines().next().unwrap().contains(r#""version":2"#), "{file}");
-        is_refused(&target, &file, "previous").await;
-    }
-    let state = format!("/api/v1/system/tenants/{}/state", super::DEFAULT_TENANT);
-    let begin = json!({"step": "import", "peer": "other"});
-    assert!(target.post_json(&state, &begin).await.expect(409).text.contains("previous"));
-    import(&target, &[], &export(&source, &["sales"]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{GROUP, OLDER_BROKER, SLOW_RATE, follow_up, job, receive_only, settle};
+use super::{GROUP, SLOW_RATE, follow_up, job, receive_only, settle};
 use crate::admin::partition_pause::switch;
 use crate::harness::{Client, Pop, TestBroker};
-use crate::transfer::{export, import, run};
+use crate::transfer::{export, import};
 
 fn pop(queue: &str) -> Pop {
     Pop::queue(queue).group(GROUP).all().batch(9).lease(600)
@@ -57,15 +57,9 @@ pub async fn check_copy(target: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_and_waiting_jobs_survive_an_export_but_are_kept_from_an_older_broker() {
+async fn limits_and_waiting_jobs_survive_an_export() {
     let (source, target) = (TestBroker::start().await, TestBroker::start().await);
     hold_jobs_back(&source).await;
-    target.db.execute(OLDER_BROKER).await;
-    for queue in ["slots", "rate", "paused", "batch"] {
-        let (_, error) = run(&target, 1, &["import"], export(&source, &[queue]).await.as_bytes()).await;
-        assert!(error.contains("previous"), "{queue}: {error}");
-    }
-    target.db.execute("DELETE FROM queen.brokers WHERE name = 'previous'").await;
     import(&target, &[], &export(&source, &[]).await).await;
     check_copy(&target).await;
 }
