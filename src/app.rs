@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::broker::Broker;
 use crate::broker::concurrency::memory::Memory;
+use crate::broker::problems::database_unavailable;
 use crate::broker::spool::Spool;
 use crate::config::{Config, PostgresConfig};
 use crate::http::authentication::Guard;
@@ -134,7 +135,8 @@ impl App {
             Spool::open(&dir, &config.spool, config.security.key_bytes()).map_err(StartError::Spool)?
         };
         let memory = Memory::new(config.limits.request_bytes_max());
-        let boot_obstacle = Arc::new(parking_lot::Mutex::new("it is still connecting or migrating".to_owned()));
+        let boot_obstacle =
+            Arc::new(parking_lot::Mutex::new(database_unavailable("it is still connecting or migrating")));
         let boot = Boot {
             obstacle: boot_obstacle.clone(),
             pools: pools.clone(),

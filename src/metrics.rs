@@ -142,7 +142,7 @@ metrics! {
     DISCOVERY_VISITED = Counter "regent_discovery_queues_visited_total", "Queues that pops by namespace or task claimed from.";
     READY_ENTRIES = Gauge "regent_ready_entries", "Partitions that may have messages to deliver (the ready index), counted once per consumer group.";
     READY_CHECKS = Counter "regent_ready_checks_total", "Partitions that were checked, without a write, for the end of a lease, delay or limit.";
-    READY_FALLBACKS = Counter "regent_ready_fallback_wakeups_total" ["source" FALLBACK_SOURCES], "Partitions with deliverable messages that only a scan found, because no broker reported the event. This stays 0 unless rows were changed by hand or a broker of 0.6.0 is running.";
+    READY_FALLBACKS = Counter "regent_ready_fallback_wakeups_total" ["source" FALLBACK_SOURCES], "Partitions with deliverable messages that only a scan found, because no broker reported the event. This stays 0 unless rows were changed by hand.";
     READY_GROUPS = Gauge "regent_ready_groups", "Consumer groups that recently popped on this broker.";
     READY_DEADLINES = Gauge "regent_ready_deadlines", "Partitions scheduled to be checked again when a lease or delay expires.";
 

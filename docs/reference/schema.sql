@@ -3,8 +3,8 @@
 -- docs/reference/sql.md describes those that applications may call.
 --
 -- The tables log_partitions, log_consumers, kv and timers have no unique indexes, because those are slow beside a long transaction.
--- Locks and the trigger reject_duplicate_keys keep their rows unique. An upgraded database keeps these and other old indexes until
--- all older brokers have stopped (src/store/database/migrate). docs/internals/decisions/one-index.md explains the indexes on GREATEST.
+-- Locks and the trigger reject_duplicate_keys keep their rows unique. docs/internals/decisions/one-index.md explains the indexes on
+-- GREATEST.
 --
 -- Generated from a migrated database and docs/schema/descriptions.ini. Do not edit; run `make docs`.
 --
@@ -263,9 +263,6 @@ CREATE TABLE queen.log_consumers (
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
 CREATE INDEX log_consumers_by_key ON queen.log_consumers (partition_id, group_id) WITH (deduplicate_items=off);
-CREATE TRIGGER note_older_seek AFTER UPDATE OF sought_after ON queen.log_consumers FOR EACH STATEMENT
-    WHEN (current_setting('queen.seek_updates_group', true) IS DISTINCT FROM 'on')
-    EXECUTE FUNCTION queen.note_older_seek();
 CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.log_consumers REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT
     WHEN (current_setting('queen.locks_keys', true) IS DISTINCT FROM 'on')
     EXECUTE FUNCTION queen.reject_duplicate_keys();
@@ -388,7 +385,7 @@ CREATE UNLOGGED TABLE queen.scan_marks (
 ) WITH (vacuum_truncate = off, toast.vacuum_truncate = off);
 ALTER TABLE queen.scan_marks ALTER COLUMN pending SET STATISTICS 0;
 
--- The last transaction in which a broker of release 0.4 or older moved cursors. A change cancels scan marks.
+-- Nothing writes to this table. It exists only because release 0.7.0 reads it.
 CREATE UNLOGGED TABLE queen.older_seeks (
     one    boolean NOT NULL DEFAULT true,
     writer xid8 NOT NULL,
@@ -462,7 +459,7 @@ CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.dead_letters FOR EACH ROW
     WHEN (old.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant', true))
     EXECUTE FUNCTION queen.fence_row();
 
--- Bulk operations that replay or delete many dead letters, with their filters and progress.
+-- Bulk operations that replay or delete many dead letters, with their filters and progress. upgraded_holder and partition_holder exist only for release 0.7.0.
 CREATE TABLE queen.letter_jobs (
     id                uuid NOT NULL,
     tenant            uuid NOT NULL,
@@ -496,11 +493,7 @@ CREATE TABLE queen.letter_jobs (
     superseded        bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (id),
     CHECK (action = ANY (ARRAY['replay', 'delete'])),
-    CHECK (state = ANY (ARRAY['counting', 'running', 'done', 'cancelled'])),
-    CONSTRAINT only_failed_group_needs_upgraded_broker
-        CHECK (NOT only_failed_group OR holder IS NULL OR NOT holder IS DISTINCT FROM upgraded_holder),
-    CONSTRAINT partition_needs_upgraded_broker
-        CHECK (partition_name IS NULL OR holder IS NULL OR NOT holder IS DISTINCT FROM partition_holder)
+    CHECK (state = ANY (ARRAY['counting', 'running', 'done', 'cancelled']))
 );
 CREATE INDEX letter_jobs_due ON queen.letter_jobs (due_at);
 CREATE INDEX letter_jobs_ended ON queen.letter_jobs (ended_at);
@@ -590,9 +583,6 @@ CREATE INDEX staged_messages_partitions ON queen.staged_messages (tenant, queue,
 CREATE INDEX staged_messages_writers ON queen.staged_messages (writer);
 CREATE TRIGGER admit BEFORE INSERT ON queen.staged_messages FOR EACH STATEMENT
     EXECUTE FUNCTION queen.admit_application();
-CREATE TRIGGER guard_headers AFTER DELETE ON queen.staged_messages FOR EACH ROW
-    WHEN (old.headers IS NOT NULL AND strpos(current_query(), 'RETURNING s.writer::text, s.id') > 0)
-    EXECUTE FUNCTION queen.guard_staged_headers();
 
 -- Timers scheduled or cancelled from SQL. A broker applies the latest change of each timer to the table timers.
 CREATE TABLE queen.staged_timers (
@@ -748,15 +738,9 @@ CREATE TRIGGER fence BEFORE INSERT OR UPDATE ON queen.timers FOR EACH ROW
 CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.timers FOR EACH ROW
     WHEN (old.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant', true))
     EXECUTE FUNCTION queen.fence_row();
-CREATE TRIGGER guard_firing AFTER DELETE OR UPDATE OF message_id ON queen.timers FOR EACH ROW
-    WHEN (strpos(current_query(), 'SELECT message_id FROM free') > 0)
-    EXECUTE FUNCTION queen.guard_timer_firing();
 CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.timers REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT
     WHEN (current_setting('queen.locks_names', true) IS DISTINCT FROM 'on')
     EXECUTE FUNCTION queen.reject_duplicate_names();
-CREATE TRIGGER reset_extras BEFORE UPDATE OF payload ON queen.timers FOR EACH ROW
-    WHEN ((old.headers IS NOT NULL OR old.deduplicates) AND strpos(current_query(), 'repeat = excluded.repeat)') > 0)
-    EXECUTE FUNCTION queen.reset_timer_extras();
 
 -- Numbers the rows of kv, timers and stream_shards, so that a re-created row sorts after the deleted ones in its index.
 CREATE SEQUENCE queen.row_ids;
@@ -917,18 +901,6 @@ CREATE TABLE queen.retention_history (
 ALTER TABLE queen.retention_history REPLICA IDENTITY FULL;
 CREATE INDEX retention_history_at ON queen.retention_history (at);
 
--- Always empty. No release writes to it. A trigger redirects any row to log_age_lists.
-CREATE TABLE queen.log_ages (
-    partition_id bigint NOT NULL,
-    oldest_at    timestamptz NOT NULL,
-    queue_id     integer NOT NULL,
-    kind         smallint NOT NULL,
-    PRIMARY KEY (partition_id, kind),
-    CHECK (kind = ANY (ARRAY[0, 1]))
-) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05, autovacuum_vacuum_threshold = 2000);
-CREATE TRIGGER log_ages_listed BEFORE INSERT ON queen.log_ages FOR EACH ROW
-    EXECUTE FUNCTION queen.list_age();
-
 -- =========================================================================================================================================
 -- 11. Erasure
 -- =========================================================================================================================================
@@ -966,19 +938,19 @@ CREATE INDEX erasures_by_phase ON queen.erasures (phase, erased_at);
 -- 12. Brokers and their spools
 -- =========================================================================================================================================
 
--- The brokers that use this database, with their last heartbeat, version and capabilities.
+-- The brokers that use this database, with their last heartbeat and version. The knows_ columns and present_since exist only for release 0.7.0.
 CREATE UNLOGGED TABLE queen.brokers (
     id                  uuid NOT NULL,
     name                text NOT NULL,
     last_seen           timestamptz NOT NULL,
     version             text,
-    knows_group_replays boolean NOT NULL DEFAULT false,
-    present_since       timestamptz,
-    knows_tenant_states boolean NOT NULL DEFAULT false,
-    knows_job_queues    boolean NOT NULL DEFAULT false,
+    knows_group_replays boolean NOT NULL DEFAULT true,
+    present_since       timestamptz DEFAULT now(),
+    knows_tenant_states boolean NOT NULL DEFAULT true,
+    knows_job_queues    boolean NOT NULL DEFAULT true,
     uses_reported_at    timestamptz,
     serving_since       timestamptz,
-    knows_waiting_jobs  boolean NOT NULL DEFAULT false,
+    knows_waiting_jobs  boolean NOT NULL DEFAULT true,
     schema_version      bigint,
     PRIMARY KEY (id)
 );
@@ -1049,7 +1021,7 @@ CREATE TABLE queen.spool_positions (
     PRIMARY KEY (spool, tenant, queue, partition)
 );
 
--- The predecessor of spool_positions, by partition id. Only older brokers insert rows, and current brokers still read them.
+-- The predecessor of spool_positions, by partition id. Brokers only read it, for the spool files that release 0.1 has left.
 CREATE TABLE queen.spool_marks (
     spool        uuid NOT NULL,
     partition_id bigint NOT NULL,
@@ -1065,8 +1037,6 @@ CREATE TABLE queen.spool_marks (
 CREATE TABLE queen.clock (
     one           boolean NOT NULL DEFAULT true,
     seen_at       timestamptz NOT NULL,
-    gap_from      timestamptz,
-    gap_until     timestamptz,
     back_from     timestamptz,
     back_to       timestamptz,
     repair_at     timestamptz,

@@ -1,7 +1,8 @@
 //! Migrates the database and starts the broker, with retries.
 //!
-//! A transient problem (PostgreSQL is unreachable or read-only, or another broker is migrating) does not stop the HTTP
-//! server: requests get a 503 and pushes are spooled until an attempt succeeds. Any other error ends the process.
+//! A transient problem (PostgreSQL is unreachable or read-only, another broker is migrating, or one that is too old is
+//! running) does not stop the HTTP server: requests get a 503 and pushes are spooled until an attempt succeeds. Any
+//! other error ends the process.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tokio::time::timeout;
 use super::{Pools, StartError, migrated};
 use crate::broker::Broker;
 use crate::broker::concurrency::memory::Memory;
+use crate::broker::problems::{Problem, database_unavailable, older_brokers};
 use crate::broker::spool::Spool;
 use crate::config::Config;
 use crate::shutdown::Shutdown;
@@ -37,7 +39,7 @@ pub(super) struct Boot {
     /// Empty until the database has been opened and the broker has started.
     pub(super) broker: Arc<OnceLock<Broker>>,
     /// Why the last attempt failed, for `regent doctor`.
-    pub(super) obstacle: Arc<Mutex<String>>,
+    pub(super) obstacle: Arc<Mutex<Problem>>,
 }
 
 /// Holds the error that startup ran into, if the database turned out to be permanently unusable.
@@ -99,7 +101,9 @@ impl Boot {
     }
 
     async fn attempt(&self, failure: &Failure, tried: &watch::Sender<bool>) -> AttemptOutcome {
-        match self.open().await.inspect_err(|error| *self.obstacle.lock() = error.to_string()) {
+        let opened = self.open().await;
+        let is_new_obstacle = opened.as_ref().is_err_and(|error| self.record_obstacle(error));
+        match opened {
             Ok(broker) => {
                 let _ = self.broker.set(broker);
                 tracing::info!("the database is ready and the broker has booted");
@@ -108,6 +112,13 @@ impl Boot {
             Err(error @ StartError::Schema(SchemaError::Locked(_))) => {
                 tracing::info!(%error, "waiting for the schema migration to finish");
                 AttemptOutcome::Locked
+            }
+            Err(StartError::Schema(error @ SchemaError::OlderBrokers(_))) => {
+                // This wait can last for hours, so it is not logged at every attempt.
+                if is_new_obstacle {
+                    tracing::warn!(%error, "serving 503 until the older brokers have stopped");
+                }
+                AttemptOutcome::Transient
             }
             Err(error) if is_transient(&error) => {
                 tracing::warn!(%error, "serving 503 until the database is available");
@@ -123,6 +134,16 @@ impl Boot {
                 AttemptOutcome::Final
             }
         }
+    }
+
+    /// Returns whether the obstacle differs from the one before.
+    fn record_obstacle(&self, error: &StartError) -> bool {
+        let problem = match error {
+            StartError::Schema(error @ SchemaError::OlderBrokers(_)) => older_brokers(&error.to_string()),
+            error => database_unavailable(&error.to_string()),
+        };
+        let mut obstacle = self.obstacle.lock();
+        std::mem::replace(&mut *obstacle, problem).found != obstacle.found
     }
 
     async fn open(&self) -> Result<Broker, StartError> {
@@ -149,7 +170,6 @@ impl Boot {
 async fn register(broker: &Broker) {
     let steps = async {
         broker.peers().heartbeat().await?;
-        broker.admission().find_older_broker().await?;
         broker.maintenance().refresh().await
     };
     match timeout(REGISTRATION_MAX, steps).await {

@@ -1,27 +1,18 @@
-//! Checks new messages, timers and keys against the limits of their tenant, their queues and the disk, and
-//! against what the running brokers support.
-
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+//! Checks new messages, timers and keys against the limits of their tenant, their queues and the disk.
 
 use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::catalog::staged_wait;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::kv::quotas::{Demand, Denial, Quotas};
 use crate::broker::limits::{Limited, Limits};
-use crate::broker::messages::headers;
 use crate::broker::push::PushItem;
 use crate::broker::spool::Spool;
 use crate::broker::timers::Operation;
 use crate::ids::TenantId;
-use crate::store::{Store, StoreResult};
+use crate::store::Store;
 
 /// The approximate overhead of a stored message: its id, flags and length fields.
 const FRAME_BYTES: usize = 20;
-/// While no older broker is known, pushes with the header `queen-wait` look for one at most this often.
-const OLDER_BROKER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The queue and the size of each new message.
 fn sizes<'a>(items: &'a [PushItem<'a>], timers: &'a [Operation]) -> impl Iterator<Item = (&'a str, usize)> + Clone {
@@ -35,22 +26,6 @@ fn sizes<'a>(items: &'a [PushItem<'a>], timers: &'a [Operation]) -> impl Iterato
     }))
 }
 
-fn has_follow_up(items: &[PushItem<'_>], timers: &[Operation]) -> bool {
-    let scheduled = timers.iter().filter_map(|operation| match operation {
-        Operation::Schedule { message, .. } => message.headers.as_deref(),
-        Operation::Cancel { .. } => None,
-    });
-    items.iter().filter_map(|item| item.headers).chain(scheduled).any(headers::waits_for_earlier)
-}
-
-/// The last known broker that would deliver a message with the header `queen-wait` without waiting.
-#[derive(Debug, Default)]
-pub(super) struct OlderBroker {
-    name: Option<String>,
-    /// When a push last looked for one.
-    checked_at: Option<Instant>,
-}
-
 /// Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Admission {
@@ -59,7 +34,6 @@ pub struct Admission {
     pub(super) maintenance: Maintenance,
     pub(super) spool: Spool,
     pub(super) store: Store,
-    pub(super) older_broker: Arc<Mutex<OlderBroker>>,
 }
 
 impl Admission {
@@ -73,7 +47,6 @@ impl Admission {
         if sizes(items, timers).next().is_none() {
             return Ok(());
         }
-        self.admit_headers(items, timers).await?;
         // The tenant's limits come last, so that retries against a full queue do not use up those of its other queues.
         self.limits.admit_stored(tenant, sizes(items, timers))?;
         match self.limits.of(tenant) {
@@ -92,37 +65,6 @@ impl Admission {
             return Ok(());
         }
         Err(BrokerError::overloaded("earlier messages from queen.push are not stored yet", 1))
-    }
-
-    /// Refuses the header `queen-wait` while a broker is running that would ignore it.
-    pub async fn admit_headers(&self, items: &[PushItem<'_>], timers: &[Operation]) -> BrokerResult<()> {
-        if has_follow_up(items, timers) { Box::pin(self.admit_follow_up()).await } else { Ok(()) }
-    }
-
-    /// Call this at boot too. An older broker cannot start on this schema, so the result remains valid in an outage.
-    pub async fn find_older_broker(&self) -> StoreResult<()> {
-        let name = self.store.broker_without_waiting_jobs().await?;
-        self.older_broker.lock().name = name;
-        Ok(())
-    }
-
-    async fn admit_follow_up(&self) -> BrokerResult<()> {
-        let must_check = {
-            let mut known = self.older_broker.lock();
-            let is_stale = known.checked_at.is_none_or(|at| at.elapsed() >= OLDER_BROKER_INTERVAL);
-            if is_stale {
-                known.checked_at = Some(Instant::now());
-            }
-            is_stale || known.name.is_some()
-        };
-        if must_check
-            && !self.spool.is_buffering_all()
-            && let Err(error) = self.find_older_broker().await
-        {
-            tracing::debug!(%error, "could not look for older brokers; the last result applies");
-        }
-        let name = self.older_broker.lock().name.clone();
-        name.map_or(Ok(()), |name| Err(BrokerError::older_broker(&name, "sending the header queen-wait")))
     }
 
     /// Like [`Admission::admit`], for a writer that must not create its queue if that was just deleted.

@@ -91,11 +91,6 @@ impl BrokerError {
         BrokerError::Limited { reason: DISK_SPACE, most: reserve, queue: None, retry_after_seconds: 5 }
     }
 
-    /// Refuses `action` because the broker `name` is too old for it.
-    pub fn older_broker(name: &str, action: &str) -> BrokerError {
-        BrokerError::Conflict(format!("upgrade the broker {name:?} before {action}"))
-    }
-
     pub fn overloaded(what: &'static str, retry_after_seconds: u32) -> BrokerError {
         BrokerError::Overloaded { what, retry_after_seconds }
     }

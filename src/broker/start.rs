@@ -364,7 +364,6 @@ impl Broker {
             maintenance: maintenance.clone(),
             spool: spool.clone(),
             store: store.clone(),
-            older_broker: Arc::default(),
         };
         let queue_admin = QueueAdmin {
             store: store.clone(),

@@ -1,19 +1,19 @@
 //! `regent migrate`: updates the database schema without starting a broker.
 
 use std::ffi::OsString;
-use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 
 use super::output::{CliResult, Failure, Out, note};
-use crate::app::open_store;
+use crate::app::{StartError, open_store};
 use crate::config::{Config, ConfigError, Database, Environment};
 use crate::store::Store;
-use crate::store::database::migrate::{KeyIndexes, SchemaError};
+use crate::store::database::migrate::SchemaError;
 
-/// After this time, the command says what it is waiting for.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// How long the command waits for older brokers to stop.
+const OLDER_BROKERS_MAX: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Migrate {
@@ -39,47 +39,37 @@ impl Migrate {
         // Print logged warnings to standard error, such as which database session is blocking the migration.
         let warnings = tracing_subscriber::fmt().with_env_filter("regent=warn").with_writer(std::io::stderr);
         warnings.with_ansi(false).try_init().map_err(|error| Failure::Failed(error.to_string()))?;
-        let store = open_store(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
-        let indexes = replace_indexes(&store).await;
+        let store = migrate(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
+        let kept = store.tables_with_old_keys().await;
         store.close().await;
-        // Succeed even if the indexes of an older schema could not be replaced yet. The broker works with them,
-        // and they cannot be dropped while older brokers are still running.
-        let advice = advice(indexes.map_err(|error| Failure::Failed(error.to_string()))?);
-        let done = serde_json::json!({"migrated": true, "indexesReplaced": advice.is_none(), "version": env!("CARGO_PKG_VERSION")});
+        let kept = kept.map_err(|error| Failure::Failed(error.to_string()))?;
+        let done = serde_json::json!({"migrated": true, "indexesReplaced": kept.is_empty(), "version": env!("CARGO_PKG_VERSION")});
         out.print_result(&done, |out| {
             out.line("The schema is up to date.")?;
-            let Some(advice) = advice else { return Ok(()) };
-            out.line("The database still has indexes of an older release, which slow down writes.")?;
-            out.line(advice)
+            if kept.is_empty() {
+                return Ok(());
+            }
+            out.line(format!(
+                "The old unique indexes of {} remain, because a view, foreign key or publication column list depended on them. This is \
+                 safe, but slows down writes during long transactions. To replace them, drop that object, run \
+                 DELETE FROM queen.migrations WHERE version = 156, and run this command again.",
+                kept.join(", ")
+            ))
         })
     }
 }
 
-async fn replace_indexes(store: &Store) -> Result<KeyIndexes, SchemaError> {
-    let mut work = pin!(store.replace_key_indexes(true));
-    if let Ok(done) = tokio::time::timeout(SILENCE_MAX, &mut work).await {
-        return done;
-    }
-    note(
-        "The schema is ready for the new brokers. Indexes are now being replaced, which waits for all open transactions, \
-         such as a backup. It is safe to interrupt this command, and to run it again later.",
-    );
-    work.await
-}
-
-/// Tells the user how to replace the indexes left by an older schema. `None` if they are already replaced.
-fn advice(indexes: KeyIndexes) -> Option<&'static str> {
-    match indexes {
-        KeyIndexes::Replaced => None,
-        KeyIndexes::Waiting => Some(
-            "To replace them, run this command again when only upgraded brokers have been running for a minute and no long \
-             transaction is open. An older broker that was killed counts as running for an hour. Brokers with automatic \
-             migration replace the indexes without this command.",
-        ),
-        KeyIndexes::NeedsOwner => Some("To replace them, run this command as the owner of Regent's tables."),
-        KeyIndexes::HasDependents => Some(
-            "A view, foreign key or publication column list depends on a key of queen.log_partitions, queen.log_consumers, \
-             queen.kv or queen.timers. It is safe to keep that object. To replace the indexes, drop it and run this command again.",
-        ),
+async fn migrate(config: &Config) -> Result<Store, StartError> {
+    let (began, mut is_announced) = (Instant::now(), false);
+    loop {
+        match open_store(config).await {
+            Err(StartError::Schema(error @ SchemaError::OlderBrokers(_))) if began.elapsed() < OLDER_BROKERS_MAX => {
+                if !std::mem::replace(&mut is_announced, true) {
+                    note(&format!("Waiting up to {} s, because {error}.", OLDER_BROKERS_MAX.as_secs()));
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            done => return done,
+        }
     }
 }

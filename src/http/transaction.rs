@@ -24,7 +24,6 @@ use crate::http::request::caller::{Caller, Credential};
 pub mod decode;
 mod schemas;
 
-use crate::http::routes::message_schemas::WAIT_UNSUPPORTED;
 use crate::http::routes::{Route, route};
 use decode::{Request, Slot};
 use schemas::{REQUEST, RESPONSE, TRANSACTION_ERROR};
@@ -35,7 +34,6 @@ pub const ROUTES: &[Route] = &[
         .timed()
         .body(REQUEST)
         .returns(RESPONSE)
-        .responses(&[WAIT_UNSUPPORTED])
         .errors(TRANSACTION_ERROR),
 ];
 

@@ -88,8 +88,8 @@
 //!
 //! 1. If conditions for another index also compare one of its columns, make every key `greatest(column)`. Write
 //!    `queen.index_key(column)` in the conditions and orders that are meant for it.
-//! 2. Build it concurrently if the table can be large, as `database/migrate/rival_indexes.rs` does. Statements must stay
-//!    fast before it exists, and an index that older brokers use must stay until they have stopped.
+//! 2. Build it in a migration. That blocks writes to the table, so the upgrade steps must say so if the table can be
+//!    large. An index that the previous release uses must stay for one more release.
 //! 3. Run `tests/it/store/plans`, which lists every statement that the new index accepts too.
 //!
 //! **Look up partitions and cursors with `newest!`**, which the `.sql` files spell out as

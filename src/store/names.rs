@@ -158,7 +158,7 @@ macro_rules! row_named {
 /// reads the deleted rows from a CTE named `gone`, and does nothing unless `$has_old_versions` is true.
 ///
 /// Lookups ignore all rows up to the recorded `row_id`. The CTE therefore records the deleted row's own id. A newly
-/// generated id could hide a row that an older broker is inserting under the same name. `least` is needed if the
+/// generated id could hide a row that a statement without the lock is inserting under the same name. `least` is needed if the
 /// sequence lags behind its table, as it does after logical replication.
 macro_rules! record_deletions {
     ($table:ident, $has_old_versions:literal) => {

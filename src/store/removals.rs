@@ -100,7 +100,7 @@ macro_rules! queues_of_group {
 struct Page {
     removal: RemovalId,
     queue: i32,
-    /// The name of a deleted queue, unless an older broker has deleted it.
+    /// The name of a deleted queue, unless an earlier release has deleted it.
     queue_name: Option<String>,
     group: Option<i32>,
     partitions: Vec<i64>,

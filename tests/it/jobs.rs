@@ -291,7 +291,7 @@ async fn an_error_does_not_outlive_its_expired_message() {
         broker.db.age_queue(queue, 700).await;
         eventually(3 * PATIENCE, async || stored(&broker, "secret").await == 0).await;
     }
-    // The retention of an older broker leaves these behind.
+    // The retention of earlier releases has left these behind.
     broker.db.execute("UPDATE queen.log_consumers SET last_error = queen.pack_error(0, false, 'secret')").await;
     broker.db.execute("UPDATE queen.deliveries SET last_error = queen.pack_error(0, false, 'secret')").await;
     for (queue, _) in KINDS {

@@ -163,12 +163,6 @@ pub enum ReplayError {
     SearchCut,
     #[error("timer dead letters cannot be replayed")]
     Timer,
-    /// The replay is for one consumer group only, which a running broker of an older version does not support.
-    #[error(
-        "onlyFailedGroup cannot be used while a broker of an older version is running; \
-         upgrade or stop that broker, or replay to all consumer groups"
-    )]
-    OlderBroker,
     /// The replay is for one consumer group only, and every existing group would skip the message.
     #[error(
         "queue {queue:?} has no consumer group {group:?}, so no consumer would receive the message; \

@@ -9,7 +9,7 @@ use chrono::{DateTime, Utc};
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::catalog::{removal, staged_wait};
 use crate::broker::concurrency::detached::run_to_completion;
-use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::error::BrokerResult;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
@@ -86,9 +86,6 @@ impl GroupAdmin {
         switch: PartitionSwitch,
     ) -> BrokerResult<Switched> {
         let target = self.store.pause_target(queue, group, partition).await?;
-        if let Some(name) = &target.older_broker {
-            return Err(BrokerError::older_broker(name, "pausing or resuming a partition"));
-        }
         let Some((queue, group)) = target.group() else { return Ok(Switched::NoGroup) };
         let Some(partition) = target.partition() else { return Ok(Switched::NoPartition) };
         let admin = self.clone();

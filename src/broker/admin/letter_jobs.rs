@@ -72,11 +72,6 @@ impl LetterJobs {
                 "causes must contain cause keys, as returned by GET /api/v1/dlq/causes".to_owned(),
             ));
         }
-        if order.choice.partition.is_some() && self.store.has_broker_without_schema_version().await? {
-            let why = "a bulk operation cannot filter by partition while a broker of an older version is running, because \
-                       that broker would ignore the filter; upgrade or stop it, or select the dead letters by their ids";
-            return Err(BrokerError::Conflict(why.to_owned()));
-        }
         self.letters.staged().store_all(order.choice.tenant, order.choice.queue.as_deref()).await?;
         let job = self.store.create_letter_job(order, OPEN_MAX).await?;
         self.job_created.notify_one();
@@ -180,7 +175,6 @@ impl LetterJobs {
                 },
                 Err(ReplayError::Gone) => Outcome::Done,
                 Err(ReplayError::Transient(why)) => return Err(BrokerError::Failed(why)),
-                Err(error @ ReplayError::OlderBroker) => return Err(BrokerError::Failed(error.to_string())),
                 Err(ReplayError::Unknown(_)) => return Err(BrokerError::OutcomeUnknown),
                 Err(ReplayError::Broker(BrokerError::Invalid(why) | BrokerError::Failed(why))) => Outcome::Failed(why),
                 Err(ReplayError::Broker(error @ BrokerError::Limited { .. })) => Outcome::Failed(error.to_string()),

@@ -92,9 +92,6 @@ impl QueueAdmin {
     /// Changes a per-queue switch, such as pausing, and returns whether the queue exists. The change applies
     /// immediately on this broker, and on the others once they are notified.
     pub async fn switch(&self, name: QueueName<&str>, switch: QueueSwitch) -> BrokerResult<bool> {
-        if matches!(switch, QueueSwitch::GroupPaused(_, true)) {
-            require_upgraded_brokers(&self.store, "pausing a group").await?;
-        }
         let (admin, name) = (self.clone(), name.to_owned());
         run_to_completion(async move {
             let switched = admin.store.switch_queue(name.borrow(), switch).await;
@@ -154,25 +151,12 @@ impl QueueAdmin {
         Ok(options)
     }
 
-    /// Refuses changes to a queue that the other brokers, or the queue's present use, do not allow.
+    /// Refuses changes to a queue that its present use does not allow.
     ///
     /// These checks run before the change and take no lock. The change back to ordered delivery is checked under a
     /// lock, in `Store::configure_queue`.
     async fn check_options(&self, tenant: TenantId, request: &ConfigureRequest) -> BrokerResult<()> {
         let asked = request.apply(None).map_err(|error| BrokerError::Invalid(error.to_string()))?;
-        if !asked.ordered || asked.limits_groups() {
-            require_upgraded_brokers(&self.store, "setting ordered, maxConcurrency or maxMessagesPerSecond").await?;
-        }
-        // An older broker would ignore the limit, and would not report that a group is in use.
-        if asked.max_stored_bytes > 0 || asked.group_expiry_seconds > 0 {
-            require_upgraded_brokers(&self.store, "setting maxStoredBytes or groupExpirySeconds").await?;
-        }
-        // An older broker would not announce the acks that free a slot, and its exports would omit the limits.
-        if asked.limits_partitions()
-            && let Some(name) = self.store.broker_without_waiting_jobs().await?
-        {
-            return Err(BrokerError::older_broker(&name, "setting maxConcurrencyPerPartition or maxRatePerPartition"));
-        }
         if asked.ordered || !request.names("ordered") {
             return Ok(());
         }
@@ -183,13 +167,5 @@ impl QueueAdmin {
             _ => return Ok(()),
         };
         Err(BrokerError::Conflict(format!("ordered cannot be set to false while {why}")))
-    }
-}
-
-/// Refuses `action` while an older broker is running that would not support it.
-pub(in crate::broker) async fn require_upgraded_brokers(store: &Store, action: &str) -> BrokerResult<()> {
-    match store.broker_without_job_queues().await? {
-        None => Ok(()),
-        Some(name) => Err(BrokerError::older_broker(&name, action)),
     }
 }

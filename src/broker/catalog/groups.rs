@@ -194,12 +194,6 @@ impl GroupDirectory {
         self.subscriptions_forgotten.notify_one();
     }
 
-    /// Use this only if the changed group's name is unknown, because every subscription is then stored again.
-    pub fn forget_subscriptions(&self) {
-        self.subscriptions.forget_all();
-        self.subscriptions_forgotten.notify_one();
-    }
-
     pub fn lookups(&self) -> &GroupLookups {
         &self.lookups
     }
@@ -216,7 +210,8 @@ impl GroupDirectory {
     /// Invalidates the whole cache. Call this if another broker's notification of a deleted group may have been lost.
     pub fn forget_all(&self) {
         self.rows.forget_all();
-        self.forget_subscriptions();
+        self.subscriptions.forget_all();
+        self.subscriptions_forgotten.notify_one();
     }
 
     /// Returns the queue id and group id of every cached group with this name.

@@ -96,11 +96,6 @@ impl Eraser {
         if !self.may_hold_messages(queue, extent).await? {
             return Ok(None);
         }
-        if let Some(name) = self.store.broker_without_erasures().await? {
-            return Err(BrokerError::Conflict(format!(
-                "upgrade the broker {name:?} before erasing messages; if it has crashed, wait until it has been silent for an hour"
-            )));
-        }
         let (id, deadline) = (Uuid::new_v4(), Instant::now() + WORK_MAX);
         while unless_locked(self.store.begin_erasure(id, queue, extent).await, deadline).await?.is_none() {}
         if let Extent::Message(partition, message) = extent {

@@ -78,8 +78,7 @@ pub enum Notification {
     Unknown,
 }
 
-/// A queue name in a notification. Queues of the default tenant are encoded by name alone, for compatibility with older
-/// versions.
+/// A queue name in a notification. Queues of the default tenant are encoded by name alone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum WireQueueName {
@@ -117,14 +116,14 @@ pub struct Envelope {
     pub details: Details,
 }
 
-/// Later additions to notifications. Older versions ignore these fields, but could not parse a changed [`Notification`].
+/// Optional parts of notifications. Add new data here, because the previous release ignores an unknown field, but cannot
+/// parse a changed [`Notification`].
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
     /// For [`Notification::Released`], a 32-bit tag that identifies the ended lease of each partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leases: Vec<Option<u32>>,
-    /// Turns [`Notification::Released`] and [`Notification::Returned`] into a [`Change`]. An older version tries the
-    /// partition instead of checking it.
+    /// Turns [`Notification::Released`] and [`Notification::Returned`] into a [`Change`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_ack: Option<bool>,
     /// The id of the queue of [`Notification::Configured`], or of the partitions in `expired`.
@@ -136,7 +135,8 @@ pub struct Details {
     /// For [`Notification::Beat`], the partitions in which retention has deleted unfinished messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expired: Vec<i64>,
-    /// For [`Notification::GroupsChanged`], the groups whose subscriptions may have changed. `None` means any group.
+    /// For [`Notification::GroupsChanged`], the groups whose subscriptions may have changed. An empty list is sent too,
+    /// because release 0.7.0 takes a missing one for all groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subscribers: Option<Vec<Subscriber>>,
     /// For [`Notification::Landed`] and [`Notification::Returned`], the brokers that should try the partitions.
@@ -373,7 +373,7 @@ fn landed_in(queue: QueueId, partitions: BTreeMap<PartitionId, Vec<Assignment>>)
     all
 }
 
-/// Adds offers and reports to the last notification or to heartbeats, where older versions ignore them.
+/// Adds offers and reports to the last notification or to heartbeats.
 fn add_hints(all: &mut Vec<(Notification, Details)>, offers: &[Assignment], reports: Vec<DemandReport>) {
     if let Some((_, details)) = all.last_mut().filter(|_| offers.len() + reports.len() <= HINTS_ATTACHED_MAX) {
         (details.offered, details.waiting) = (offers.to_vec(), reports);

@@ -190,7 +190,7 @@ impl Peers {
     /// Waits up to a second until the other brokers have received all notifications that this broker has sent. Call it
     /// after a deletion, so that no broker serves a pop from a cached group that no longer exists.
     ///
-    /// It asks them to reload their settings ([`Peers::announce_switch`]), because even older brokers confirm that
+    /// It asks them to reload their settings ([`Peers::announce_switch`]), because brokers confirm that
     /// request. Notifications arrive in order, so a broker that confirms has also received the earlier ones.
     pub async fn wait_until_received(&self) {
         if self.inner.memory.ready.has_peers()
@@ -350,8 +350,8 @@ impl Peers {
             let read = self.read(age).await;
             crate::supervisor::count_pass("peer_reader", read.is_ok());
             match read {
-                // The missing notification is not in the table, perhaps because its sender is an older version. Back
-                // off, or each of that sender's notifications would trigger a query.
+                // The missing notification is not in the table, perhaps because its sender has skipped it. Back off, or
+                // each such gap would trigger a query.
                 Ok(0) if gap.is_ok() => tokio::time::sleep(EMPTY_READ_BACKOFF).await,
                 Ok(_) => {}
                 Err(error) => {
@@ -474,10 +474,7 @@ impl Peers {
             Notification::GroupsChanged(ids) => {
                 let ids: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
                 let groups = &self.inner.memory.groups;
-                match details.subscribers {
-                    Some(changed) => changed.into_iter().for_each(|of| groups.forget_subscriptions_of(of)),
-                    None => groups.forget_subscriptions(),
-                }
+                details.subscribers.into_iter().flatten().for_each(|of| groups.forget_subscriptions_of(of));
                 self.inner.memory.forget_groups(&ids);
             }
             Notification::CursorMoved(_, group, partition) => {

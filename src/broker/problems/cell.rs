@@ -78,6 +78,16 @@ pub fn database_unavailable(cause: &str) -> Problem {
     Problem { is_critical: true, ..problem.explained(format!("The broker cannot use PostgreSQL: {cause}"), remedy) }
 }
 
+/// The problem of a broker that waits at its start. `cause` names the brokers that it waits for.
+pub fn older_brokers(cause: &str) -> Problem {
+    let remedy = "Stop the older brokers, and this one starts by itself. Until then, it buffers pushes on its disk, and its pops fail.";
+    let problem = Kind::DatabaseUnavailable.of_cell("", "An older broker is running");
+    Problem {
+        is_critical: true,
+        ..problem.explained(format!("The broker is waiting to start, because {cause}."), remedy)
+    }
+}
+
 pub(super) fn spool(spool: SpoolStats, broker: &str) -> Vec<Problem> {
     let (pending, files) = (spool.pending as i64, spool.failed_files as i64);
     let spooled = (pending > 0).then(|| {

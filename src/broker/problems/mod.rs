@@ -37,7 +37,7 @@ use crate::store::problems::Source;
 pub use crate::store::problems::{Problem, ProblemFilter};
 use crate::supervisor::Supervisor;
 use backlogs::Backlogs;
-pub use cell::database_unavailable;
+pub use cell::{database_unavailable, older_brokers};
 pub use kind::{DEFAULT_GROUP_LABEL, Kind, group_argument, group_name};
 use refused_tokens::RefusedTokens;
 use report::Report;

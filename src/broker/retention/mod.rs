@@ -39,8 +39,8 @@ use age_scan::AgeScan;
 use failures::Failures;
 use pace::{Backlog, Pace};
 
-/// The name of the lease in `queen.loop_leases` that lets only one broker run retention. Older broker versions use the
-/// name `retention` instead, and are prevented from acquiring that lease. `store/survey.rs` reads this row too.
+/// The name of the lease in `queen.loop_leases` that lets only one broker run retention. `store/survey.rs` reads this
+/// row too.
 const LEASE: &str = "age_lists";
 /// The name of this task in the metrics.
 const LOOP: &str = "retention";

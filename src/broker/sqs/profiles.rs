@@ -1,6 +1,6 @@
 //! Reads and changes profiles, which hold the SQS attributes of a queue. A profile is cached as part of its queue.
 
-use crate::broker::admin::queues::{QueueAdmin, require_upgraded_brokers};
+use crate::broker::admin::queues::QueueAdmin;
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::detached::run_to_completion;
@@ -63,9 +63,6 @@ impl Profiles {
         creates: bool,
         change: impl FnOnce(&mut QueueRow, ChangeContext) -> Result<(), E> + Send + 'static,
     ) -> BrokerResult<ProfileChange<E>> {
-        if creates {
-            require_upgraded_brokers(&self.store, "creating an unordered queue").await?;
-        }
         let profiles = self.clone();
         run_to_completion(async move {
             let name = name.borrow();

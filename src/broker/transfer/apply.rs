@@ -70,16 +70,7 @@ pub(super) async fn apply(writer: &mut Writer, parser: &mut Parser<'_>, origin: 
             (Some(Step::End(_)), _) => Ok(Err("this line ends the export, but more lines follow it".to_owned())),
             (Some(Step::Deletion(order)), Origin::Move { .. }) => apply_deletion(writer, order).await,
             (Some(Step::Deletion(_)), _) => Ok(Err("a file cannot hold such a record".to_owned())),
-            (Some(Step::Requirement), _) => writer.broker_without_waiting_jobs().await.map(|older| match older {
-                Some(name) => Err(format!(
-                    "upgrade the broker {name:?} before importing limits per partition or the header queen-wait"
-                )),
-                None => Ok(()),
-            }),
-            (Some(Step::PauseRequirement), _) => writer.broker_without_pauses().await.map(|older| match older {
-                Some(name) => Err(format!("upgrade the broker {name:?} before importing a paused partition")),
-                None => Ok(()),
-            }),
+            (Some(Step::Requirement), _) => Ok(Ok(())),
             (Some(Step::Records { kind, json, count }), _) => {
                 match records(writer, (kind, &json, count), origin, &mut applied).await {
                     Ok(Ok(())) if *kind == QUEUE => check_key(writer, parser, origin).await,

@@ -83,15 +83,6 @@ impl Transfers {
         if queue.as_ref().is_some_and(|queue| queue.len() > NAME_BYTES_MAX || queue.contains('\0')) {
             return Err(BrokerError::Invalid("line 1: the name of the queue is invalid".into()));
         }
-        // An older broker would fire the timers of an incomplete import, and apply retention to its messages.
-        let facts = self.store.cell_facts(tenant).await?;
-        let older = if header.version == FIRST_VERSION { facts.brokers_without_imports } else { facts.older_brokers };
-        let older = older.join(", ");
-        if !older.is_empty() {
-            return Err(BrokerError::Invalid(format!(
-                "these brokers are too old for imports, so upgrade or stop them: {older}"
-            )));
-        }
         let source = format!("{} {}", header.id, queue.as_deref().unwrap_or_default());
         let new = Import {
             id: Uuid::new_v4(),

@@ -38,9 +38,8 @@ pub(super) enum Step {
     },
     /// An instruction to delete data, which only the source of a tenant move sends.
     Deletion(Deletion),
-    /// Later lines have data that brokers of earlier releases would misread.
+    /// A line that names a release which the file needs. This broker is new enough for it.
     Requirement,
-    PauseRequirement,
     End(Trailer),
 }
 
@@ -183,8 +182,7 @@ impl<'a> Parser<'a> {
         match name {
             Some("end" | "error") => decode(line).map(Step::End).map(Some),
             Some("prune" | "reset") => decode(line).map(Step::Deletion).map(Some),
-            Some(REQUIREMENT) => Ok(Some(Step::Requirement)),
-            Some(PAUSE_REQUIREMENT) => Ok(Some(Step::PauseRequirement)),
+            Some(REQUIREMENT | PAUSE_REQUIREMENT) => Ok(Some(Step::Requirement)),
             Some("header") => Err("another export begins here; import each file by itself".to_owned()),
             Some(name) => Err(format!("the record type {name:?} is unknown")),
             None => decode::<&RawValue>(line)

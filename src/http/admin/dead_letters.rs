@@ -61,10 +61,8 @@ pub const ROUTES: &[Route] = &[
 
 pub(super) const PARTITION: Parameter = Parameter::new("partition", Kind::Text, "Filter by partition name");
 
-pub(super) const CANNOT_REPLAY: ResponseSpec = ResponseSpec::new(
-    "409",
-    "The dead letter belongs to a timer, the group of `onlyFailedGroup` is missing, or a broker is too old for the request",
-);
+const CANNOT_REPLAY: ResponseSpec =
+    ResponseSpec::new("409", "The dead letter belongs to a timer, or the group of `onlyFailedGroup` is missing");
 
 const RETRY_REQUEST: Schema = component(
     "RetryRequest",
@@ -385,14 +383,14 @@ fn replay_response(replayed: Result<Replayed, ReplayError>, to: &Destination) ->
 
 /// Builds the HTTP response for a dead letter that could not be replayed. If the replay may have been committed despite
 /// the error, `dlqRowRemoved` is null, which makes clients print a warning.
-pub(super) fn refusal(error: &ReplayError) -> Response {
+fn refusal(error: &ReplayError) -> Response {
     let mut body = json!({"success": false, "dlqRowRemoved": false, "error": error.to_string()});
     let (kind, status) = match error {
         ReplayError::Timer => {
             body["result"] = "timer".into();
             ("bad_request", StatusCode::CONFLICT)
         }
-        ReplayError::OlderBroker | ReplayError::NoGroup { .. } => ("bad_request", StatusCode::CONFLICT),
+        ReplayError::NoGroup { .. } => ("bad_request", StatusCode::CONFLICT),
         ReplayError::Unknown(_) => {
             body["dlqRowRemoved"] = Value::Null;
             ("failed", StatusCode::INTERNAL_SERVER_ERROR)

@@ -42,21 +42,20 @@ models! {
 const DRY_RUN: &[&[Parameter]] = &[&[Parameter::new("dryRun", Kind::Boolean, "Only count what would be deleted")]];
 const CONTINUES: ResponseSpec =
     ResponseSpec::new("202", "The erasure continues in the background").of(ErasureResult::SCHEMA);
-const OLDER_BROKER: ResponseSpec = ResponseSpec::new("409", "A broker of an older version is running");
 
 pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/resources/queues/{queue}/messages" Admin Tenant "Empty a queue, and keep its options and groups" => empty_queue)
         .query(DRY_RUN)
         .returns(ErasureResult::SCHEMA)
-        .responses(&[CONTINUES, ABSENT, OLDER_BROKER]),
+        .responses(&[CONTINUES, ABSENT]),
     route!(delete "/api/v1/resources/queues/{queue}/partitions/{partition}" Admin Tenant "Erase a partition's messages, dead letters, timers and stream state" => erase_partition)
         .query(DRY_RUN)
         .returns(ErasureResult::SCHEMA)
-        .responses(&[CONTINUES, ABSENT, OLDER_BROKER]),
+        .responses(&[CONTINUES, ABSENT]),
     route!(delete "/api/v1/resources/queues/{queue}/partitions/{partition}/messages/{transaction}" Admin Tenant "Remove one message" => remove_message)
         .query(DRY_RUN)
         .returns(ErasureResult::SCHEMA)
-        .responses(&[CONTINUES, ABSENT, OLDER_BROKER]),
+        .responses(&[CONTINUES, ABSENT]),
 ];
 
 async fn empty_queue(state: AppState, caller: Caller, Path(queue): Path<String>, query: Query) -> ApiResult {

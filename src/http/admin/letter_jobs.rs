@@ -7,12 +7,9 @@ use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::broker::admin::dead_letters::ReplayError;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelection, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobId, JobSpec, JobState, LetterJob};
-use crate::http::admin::dead_letters::{
-    CANNOT_REPLAY, LETTER_ERROR, PARTITION, empty_filter, only_failed_group, refusal,
-};
+use crate::http::admin::dead_letters::{LETTER_ERROR, PARTITION, empty_filter, only_failed_group};
 use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, ApiResult, envelope};
 use crate::http::request::body::CommandBody;
@@ -41,12 +38,12 @@ pub const ROUTES: &[Route] = &[
         .deletes()
         .audited()
         .body(DeadLetterFilter::SCHEMA)
-        .responses(&[CREATED, CANNOT_REPLAY])
+        .responses(&[CREATED])
         .errors(LETTER_ERROR),
     route!(post "/api/v1/dlq/delete" Admin Tenant "Start a bulk operation that deletes all matching dead letters" => delete)
         .deletes()
         .body(DeadLetterFilter::SCHEMA)
-        .responses(&[CREATED, OLDER_BROKER]),
+        .responses(&[CREATED]),
     route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "List the bulk operations on dead letters, running ones first" => list)
         .returns(DeadLetterJobs::SCHEMA),
     route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "Get the progress of a bulk operation on dead letters" => progress)
@@ -59,8 +56,6 @@ pub const ROUTES: &[Route] = &[
 ];
 
 const CREATED: ResponseSpec = ResponseSpec::new("202", "The operation was created").of(DeadLetterJob::SCHEMA);
-const OLDER_BROKER: ResponseSpec =
-    ResponseSpec::new("409", "`partition` is set, and a running broker is too old for it");
 
 const ERROR_TEXT: Parameter =
     Parameter::new("text", Kind::Text, "Only dead letters whose error message contains this text, ignoring case");
@@ -119,7 +114,7 @@ models! {
         causes: Vec<DeadLetterCause<'a>>,
         /// Maximum number of dead letters that are counted.
         sample: i64,
-        /// Repeats the parameter `partition`, which brokers before 0.7 ignore.
+        /// Repeats the parameter `partition`.
         #[serde(skip_serializing_if = "Option::is_none")]
         partition: Option<&'a str>,
         /// Present if the parameter `letters` is set.
@@ -301,13 +296,6 @@ pub async fn replay(state: AppState, caller: Caller, body: CommandBody) -> ApiRe
     let order = DeadLetterFilter::read(&body, caller, JobAction::Replay)?;
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());
-    }
-    if order.only_failed_group {
-        match state.broker()?.dead_letters().check_brokers().await {
-            Ok(()) => {}
-            Err(ReplayError::Broker(error)) => return Err(error.into()),
-            Err(error) => return Ok(refusal(&error)),
-        }
     }
     start_job(&state, &order).await
 }

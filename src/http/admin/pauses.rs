@@ -13,12 +13,10 @@ use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{check_name, object};
-use crate::http::routes::{ABSENT, ResponseSpec, Route, route};
+use crate::http::routes::{ABSENT, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
 use crate::http::schema::{COUNT, Schema, component, optional};
 use crate::http::state::AppState;
-
-const OLDER_BROKER: ResponseSpec = ResponseSpec::new("409", "An older broker is running, which would ignore the pause");
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/pause" ReadWrite Tenant "Pause delivery from a partition to one consumer group" => pause)
@@ -26,12 +24,12 @@ pub const ROUTES: &[Route] = &[
         .audited()
         .optional_body(PAUSE_REQUEST)
         .returns(PartitionPause::SCHEMA)
-        .responses(&[ABSENT, OLDER_BROKER]),
+        .responses(&[ABSENT]),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/resume" ReadWrite Tenant "Resume delivery from a partition to one consumer group" => resume)
         .deletes()
         .audited()
         .returns(PartitionPause::SCHEMA)
-        .responses(&[ABSENT, OLDER_BROKER]),
+        .responses(&[ABSENT]),
 ];
 
 const PAUSE_REQUEST: Schema = component(

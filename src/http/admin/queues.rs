@@ -20,8 +20,7 @@ use crate::http::routes::queue_schemas as schemas;
 use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 
-const CONFLICT: ResponseSpec =
-    ResponseSpec::new("409", "The queue's present use, or an older broker, forbids the change");
+const CONFLICT: ResponseSpec = ResponseSpec::new("409", "The queue's present use forbids the change");
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)

@@ -17,7 +17,6 @@ use super::page::Page;
 use super::problems::{group_name, row_id};
 use super::queues::choice;
 use super::text::{count, counted, curl, escaped, link, moment, replay_of, search_box};
-use crate::broker::admin::dead_letters::ReplayError;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelection, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobSpec};
 use crate::broker::error::BrokerError;
@@ -42,8 +41,6 @@ pub const ROUTES: &[Route] = &[
 const LINES_MAX: i64 = 20;
 /// For each error message in the list, the page names at most this many (queue, consumer group) pairs.
 const SOURCES_MAX: usize = 2;
-pub(super) const OLDER_BROKER: &str = "Nothing was replayed. A broker of an older version is running, and it does not support replays for \
-    one consumer group. Upgrade or stop that broker, or replay to all consumer groups.";
 const PERIODS: [(&str, &str, i64); 4] =
     [("", "Any time", 0), ("1h", "Last hour", 1), ("24h", "Last 24 hours", 24), ("7d", "Last 7 days", 168)];
 
@@ -163,16 +160,6 @@ pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     if state.spool.maintenance() {
         let why = html! { p.note role="alert" { span.state.bad { "Dead letters cannot be replayed while push maintenance is on." } } };
         return page(&state, &visitor, &selection, why).await.map(nothing_done);
-    }
-    if selection.only_failed_group {
-        match state.broker()?.dead_letters().check_brokers().await {
-            Ok(()) => {}
-            Err(ReplayError::Broker(error)) => return Err(error.into()),
-            Err(_) => {
-                let why = html! { p.note role="alert" { span.state.bad { (OLDER_BROKER) } } };
-                return page(&state, &visitor, &selection, why).await.map(nothing_done);
-            }
-        }
     }
     begin(&state, &visitor, &selection, JobAction::Replay).await
 }

@@ -169,6 +169,9 @@ impl IntoResponse for PageError {
         let why = match &self.0 {
             ApiError::BadRequest(text) => text.clone(),
             ApiError::TooLarge => "The request is too large.".to_owned(),
+            ApiError::Broker(BrokerError::NotConnectedYet) => {
+                "The broker has not started yet. Its log and regent doctor say what it is waiting for.".to_owned()
+            }
             ApiError::Broker(error) => error.to_string(),
         };
         let title = match &self.0 {

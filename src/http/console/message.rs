@@ -9,7 +9,6 @@ use chrono::{DateTime, Utc};
 use maud::{Html, html};
 use serde_json::value::RawValue;
 
-use super::dead_letters::OLDER_BROKER;
 use super::dead_letters::preview::group_names;
 use super::forms::outcome;
 use super::frame::{PageResult, Tab, Visitor};
@@ -136,7 +135,6 @@ pub(super) async fn replay_letter(
             &html! { "This dead letter had already been replayed, so no new message was pushed." },
         ),
         Err(ReplayError::Broker(error)) => return Err(error.into()),
-        Err(ReplayError::OlderBroker) => outcome(Health::Bad, &html! { (OLDER_BROKER) }),
         Err(error) => outcome(Health::Bad, &html! { "The dead letter could not be replayed: " (error.to_string()) }),
     };
     state.broker()?.console().forget();

@@ -19,10 +19,6 @@ pub(super) async fn push(
     delays: &[Option<Delay>],
     producer: Producer<'_>,
 ) -> BrokerResult<Vec<PushResult>> {
-    // A refusal must come before any item is stored.
-    if let Some(broker) = state.broker.get() {
-        broker.admission().admit_headers(items, &[]).await?;
-    }
     let (mut immediate, mut delayed) = (Vec::new(), Vec::new());
     for (index, (item, delay)) in items.iter().zip(delays).enumerate() {
         match delay {

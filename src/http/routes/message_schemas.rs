@@ -53,16 +53,12 @@ pub const PUSH_RESULT: Schema = component(
     ],
 );
 
-pub const WAIT_UNSUPPORTED: ResponseSpec =
-    ResponseSpec::new("409", "A message has the header `queen-wait`, and a broker of an older version is running");
-
 pub const PUSH_RESPONSES: &[ResponseSpec] = &[
     ResponseSpec::new(
         "201",
         "One result per item, in request order. 201 does not mean stored: check each item's `status`",
     )
     .of(array(&PUSH_RESULT)),
-    WAIT_UNSUPPORTED,
     ResponseSpec::new(
         "500",
         "One result per item if push maintenance is on and writing to the disk spool failed; otherwise an error",

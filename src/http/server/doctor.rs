@@ -2,7 +2,6 @@
 //! performance problems.
 
 use crate::broker::console::doctor::diagnosis;
-use crate::broker::problems::database_unavailable;
 use crate::http::error::ApiResult;
 use crate::http::inspect::problems::ListedProblem;
 use crate::http::routes::{Route, route};
@@ -44,7 +43,7 @@ pub async fn doctor(state: AppState) -> ApiResult {
     let broker = state.broker.get();
     let findings = match broker {
         Some(broker) => broker.console().examine(broker.peers(), broker.limits().disk().space()).await?,
-        None => vec![diagnosis(database_unavailable(&state.boot_obstacle.lock()))],
+        None => vec![diagnosis(state.boot_obstacle.lock().clone())],
     };
     let findings = findings.iter().map(|(one, problem)| DoctorFinding {
         what: one.what,

@@ -15,6 +15,7 @@ use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerError;
+use crate::broker::problems::Problem;
 use crate::broker::problems::unknown_statuses::Tally;
 use crate::broker::spool::Spool;
 use crate::config::{SqsConfig, StateConfig};
@@ -54,7 +55,7 @@ pub struct Shared {
     pub is_open: bool,
     pub connection_slots: ConnectionSlots,
     /// Why `broker` is still empty.
-    pub boot_obstacle: Arc<parking_lot::Mutex<String>>,
+    pub boot_obstacle: Arc<parking_lot::Mutex<Problem>>,
     /// A client that sends more bad requests than this in ten seconds is throttled. 0 turns throttling off.
     pub bad_requests_max: u32,
     /// The access rules of all routes, from which the console decides which links and buttons to show.

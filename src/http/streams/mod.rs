@@ -21,7 +21,6 @@ use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{check_name, object};
 use crate::http::request::safeguards;
-use crate::http::routes::message_schemas::WAIT_UNSUPPORTED;
 use crate::http::routes::{ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
 use crate::http::schema::{TRUE, words};
@@ -49,7 +48,7 @@ pub const ROUTES: &[Route] = &[
         .timed()
         .body(schemas::CYCLE_REQUEST)
         .returns(schemas::CYCLE_RESPONSE)
-        .responses(&[NOT_OWNED, WAIT_UNSUPPORTED]),
+        .responses(&[NOT_OWNED]),
     route!(post "/streams/v1/claim" ReadWrite Tenant "Lease idle partitions so that a stream query can close their windows" => claim)
         .routine()
         .body(schemas::CLAIM_REQUEST)

@@ -33,14 +33,12 @@ use crate::http::request::body::MessageBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
 use crate::http::request::response_memory::reserved_json;
-use crate::http::routes::message_schemas::WAIT_UNSUPPORTED;
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::{ResponseSpec, Route, route};
+use crate::http::routes::{Route, route};
 use crate::http::schema::models::{Described, Time, encode, models, reply};
 use crate::http::schema::{FALSE, HEADERS, Schema, TRUE, one_of};
 use crate::http::state::AppState;
 
-const CALL_REFUSALS: &[ResponseSpec] = &[LIMITED[0], WAIT_UNSUPPORTED];
 const TXN: &[Parameter] =
     &[Parameter::new("txn", Kind::Text, "Transaction id to echo in the response if the timer does not exist")];
 const LISTING: &[Parameter] = &[
@@ -60,7 +58,7 @@ pub const ROUTES: &[Route] = &[
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESULTS)
-        .responses(CALL_REFUSALS)
+        .responses(LIMITED)
         .errors(STATE_ERROR),
     route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "List or count the pending timers of a queue" => list)
         .routine()

@@ -11,7 +11,7 @@
 //! | 1 | That string, encrypted like a payload |
 //! | 2 | A placeholder: the lease id of a nack from SQL, whose text a broker has yet to encrypt |
 //!
-//! Readers must check the offset, because older brokers leave the column as it is, and retention skips locked rows.
+//! Readers must check the offset, because retention skips locked rows, and earlier releases have left stale errors behind.
 
 use std::collections::HashMap;
 

@@ -199,7 +199,7 @@ impl Store {
     /// Takes the dead-letter job that has been due longest. Other brokers cannot take it until `length` has passed.
     pub async fn take_letter_job(&self, length: Duration) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
-            "UPDATE queen.letter_jobs SET holder = $2, upgraded_holder = $2, partition_holder = $2, due_at = now() + make_interval(secs => $1) \
+            "UPDATE queen.letter_jobs SET holder = $2, due_at = now() + make_interval(secs => $1) \
              WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() AND",
             tenant_works!(),
             "ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \

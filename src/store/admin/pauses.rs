@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
 use crate::store::catalog::groups::SeedWait;
-use crate::store::catalog::pauses::{Pause, broker_without_pauses, pause_columns};
+use crate::store::catalog::pauses::{Pause, pause_columns};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, newest};
 
@@ -24,8 +24,6 @@ pub struct PauseTarget {
     queue_id: Option<i32>,
     group_id: Option<i32>,
     partition_id: Option<i64>,
-    /// The name of a live broker that would ignore the pause.
-    pub older_broker: Option<String>,
 }
 
 impl PauseTarget {
@@ -43,9 +41,7 @@ const TARGET: &str = concat!(
     "SELECT q.id AS queue_id, p.id AS partition_id, CASE WHEN g.mode IS NOT NULL \
          OR (SELECT true FROM queen.log_consumers WHERE partition_id = p.id AND",
     newest!("group_id", "g.id"),
-    ") THEN g.id END AS group_id, (",
-    broker_without_pauses!(),
-    ") AS older_broker FROM (SELECT) one \
+    ") THEN g.id END AS group_id FROM (SELECT) one \
      LEFT JOIN LATERAL (SELECT id FROM queen.queues WHERE tenant = $1 AND name = $2 OFFSET 0) q ON true \
      LEFT JOIN LATERAL (SELECT id, mode FROM queen.consumer_groups WHERE queue_id = q.id AND name = $3 OFFSET 0) g ON true \
      LEFT JOIN LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id AND name = $4 LIMIT 1) p ON true"

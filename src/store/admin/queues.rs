@@ -42,19 +42,6 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the name of a live broker that knows neither unordered queues nor the limits and pauses of groups.
-    pub async fn broker_without_job_queues(&self) -> StoreResult<Option<String>> {
-        let sql = "SELECT min(name) FROM queen.brokers \
-             WHERE NOT knows_job_queues AND last_seen > clock_timestamp() - interval '10 seconds'";
-        sqlx::query_scalar(sql).fetch_one(&self.pool).timed("listing brokers").await
-    }
-
-    /// Returns the name of a live broker that knows neither the header `queen-wait` nor the limits per partition.
-    pub async fn broker_without_waiting_jobs(&self) -> StoreResult<Option<String>> {
-        let query = sqlx::query_scalar("SELECT queen.broker_without_waiting_jobs()");
-        query.fetch_one(&self.pool).timed("listing brokers").await
-    }
-
     pub async fn kind_facts(&self, queue: QueueName<&str>) -> StoreResult<KindFacts> {
         let sql = "SELECT min(g.name) FILTER (WHERE g.conflation) AS conflating_group, \
                (SELECT min(name) FROM queen.stream_queries WHERE tenant = $1 AND source_queue = $2) AS stream_query \

@@ -205,7 +205,7 @@ async fn move_cursors(
     seeks: i32,
     is_alone: bool,
 ) -> StoreResult<Step> {
-    let begin = "SAVEPOINT step; SET LOCAL lock_timeout = '100ms'; SET LOCAL queen.seek_updates_group = on";
+    let begin = "SAVEPOINT step; SET LOCAL lock_timeout = '100ms'";
     (&mut **tx).execute(begin).timed("seek").await?;
     let (at, offset) = to.parameters();
     // Repeats if a cursor was created concurrently. The loop ends, because no cursor can be deleted meanwhile.

@@ -1,9 +1,6 @@
 //! SQL macros that insert partitions and cursors. Those tables have no unique indexes, so the macros prevent duplicates
 //! by locking each key and skipping existing rows (`functions/new_rows.sql`).
 //!
-//! The `ORDER BY` and `ON CONFLICT` clauses are for upgrades. Until the old unique indexes are dropped, older brokers
-//! may insert the same rows without locking the keys.
-//!
 //! A group's cursors in 64 consecutive partitions share one lock, because they are usually created together.
 
 /// Inserts a cursor for each row of `$rows`, a materialized CTE with the columns `id` (of the partition) and
@@ -19,7 +16,7 @@ macro_rules! insert_cursors {
             $rows,
             " WHERE (id, group_id) NOT IN (SELECT k.* FROM (SELECT array_agg(id) AS ids, array_agg(group_id) AS groups FROM ",
             $rows,
-            ") a, queen.lock_cursor_keys(a.ids, a.groups) k) ORDER BY id, group_id ON CONFLICT DO NOTHING "
+            ") a, queen.lock_cursor_keys(a.ids, a.groups) k) ORDER BY id, group_id "
         )
     };
 }
@@ -38,7 +35,7 @@ macro_rules! insert_partitions {
                SELECT array_agg(queue_id) AS queues, array_agg(name) AS names, array_agg(id) AS ids, min(id), max(id) FROM ",
             $rows,
             ") a, queen.lock_partition_keys(a.queues, a.names, a.ids, a.min, a.max) k) \
-             ORDER BY queue_id, name COLLATE \"C\" ON CONFLICT DO NOTHING "
+             ORDER BY queue_id, name COLLATE \"C\" "
         )
     };
 }

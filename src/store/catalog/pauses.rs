@@ -24,11 +24,4 @@ macro_rules! pause_columns {
     };
 }
 
-/// A query for the name of a live broker that would deliver from a paused partition. Releases before 0.7 report no schema.
-macro_rules! broker_without_pauses {
-    () => {
-        "SELECT min(name) FROM queen.brokers WHERE schema_version IS NULL AND last_seen > clock_timestamp() - interval '10 seconds'"
-    };
-}
-
-pub(in crate::store) use {broker_without_pauses, pause_columns};
+pub(in crate::store) use pause_columns;

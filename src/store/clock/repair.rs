@@ -97,7 +97,6 @@ pub const STORED_TIMES: &[StoredTime] = &[
     .only_if("r.is_trusted")
     .reported("tenant moves"),
     StoredTime::internal("brokers", "last_seen", "last_seen = now()"),
-    StoredTime::internal("brokers", "present_since", "present_since = now()"),
     StoredTime::internal("send_keys", "sent_at", "sent_at = now()")
         .only_if("r.is_trusted AND (SELECT NOT fenced FROM queen.queues WHERE id = queue_id)"),
     StoredTime::internal("broker_words", "said_at", "said_at = now()"),

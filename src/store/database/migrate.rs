@@ -1,11 +1,9 @@
 //! Applies the embedded, forward-only migrations at boot. An advisory lock of `sqlx` serialises brokers that boot
 //! concurrently, and `sqlx` refuses a schema that is newer than this binary.
 
-mod index_builds;
-mod key_indexes;
 mod lock_attempts;
+mod older_brokers;
 mod requirements;
-mod rival_indexes;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -21,7 +19,7 @@ use crate::store::Store;
 use crate::store::check::DatabaseCheck;
 use crate::store::database::connector::{Connector, reason};
 use crate::store::database::pool::Pool;
-pub use index_builds::KeyIndexes;
+use crate::store::error::{StoreResult, Timed};
 use lock_attempts::{LockAttempts, lock_holders};
 
 // The embedded migrations. The usual name `sqlx::migrate!` needs a Cargo feature that slows down the build.
@@ -64,6 +62,13 @@ pub enum SchemaError {
     /// Another broker is migrating the database, or a session holds a lock that a migration needs.
     #[error("the schema is locked by another migration or session: {0}")]
     Locked(#[source] sqlx::Error),
+    /// Holds the names and versions of the brokers. Nothing was changed, and the broker keeps retrying.
+    #[error(
+        "this version cannot run beside brokers older than 0.7.0; stop {}, or upgrade to 0.7.0 first. \
+         A broker that was killed counts as running for ten more seconds",
+        .0.join(", ")
+    )]
+    OlderBrokers(Vec<String>),
     /// The database does not accept writes. The broker keeps retrying until it does.
     #[error("the database is read-only: {0}")]
     ReadOnly(&'static str),
@@ -104,9 +109,6 @@ pub enum SchemaError {
     /// Automatic migration is off, and the database has an unknown, modified or failed migration.
     #[error("the schema is not the one of this version, and REGENT_APPLY_SCHEMA is off: {0}")]
     Differs(#[source] MigrateError),
-    /// The background upgrade step that replaces indexes failed. The database still works.
-    #[error("could not replace the indexes of an older release: {0}")]
-    Indexes(#[source] sqlx::Error),
 }
 
 /// Migrates the database to this binary's schema. If several brokers boot concurrently, one migrates and the others
@@ -115,7 +117,9 @@ pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
     let (began, mut attempts) = (Instant::now(), LockAttempts::new());
     loop {
         match attempt(pool, attempts.lock_timeout).await {
-            Err(SchemaError::Locked(_)) if began.elapsed() < LOCKED_MAX => {}
+            Err(SchemaError::Locked(error)) if began.elapsed() < LOCKED_MAX => {
+                tracing::info!(%error, "the schema migration could not take a lock, and will try again");
+            }
             done => return done,
         }
         let lasting = attempts.failed(lock_holders(pool).await.map_err(classify_error)?);
@@ -128,12 +132,16 @@ pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
 }
 
 impl Store {
-    /// Replaces the indexes of older releases, as far as the running brokers allow, if `may_alter` is set. An index
-    /// build waits for all open transactions, such as a `pg_dump`, but does not block other sessions.
-    pub async fn replace_key_indexes(&self, may_alter: bool) -> Result<KeyIndexes, SchemaError> {
-        let rivals = rival_indexes::replace(&self.pool, may_alter).await?;
-        let unique = key_indexes::replace(&self.pool, may_alter).await?;
-        Ok(if unique == KeyIndexes::Replaced { rivals } else { unique })
+    /// The tables whose unique indexes migration 156 has kept, because an object of the user depends on them.
+    pub async fn tables_with_old_keys(&self) -> StoreResult<Vec<String>> {
+        sqlx::query_scalar(
+            "SELECT 'queen.' || relname FROM pg_class c \
+             WHERE relnamespace = 'queen'::regnamespace AND relname IN ('log_partitions', 'log_consumers', 'kv', 'timers') \
+               AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'reject_duplicate_keys') ORDER BY 1",
+        )
+        .fetch_all(&self.pool)
+        .timed("database report")
+        .await
     }
 }
 
@@ -166,20 +174,22 @@ async fn attempt(pool: &Pool, lock_timeout: Duration) -> Result<(), SchemaError>
     if history == History::Missing {
         database.check_new_installation()?;
     }
-    let migrated =
-        while_backend_is_active(pool, process, migrate(&mut connection, &database, history, lock_timeout)).await?;
-    migrated.map_err(|error| match error {
-        MigrateError::Execute(error) | MigrateError::ExecuteMigration(error, _) if is_transient(&error) => {
-            if is_lock_timeout(&error) {
-                SchemaError::Locked(error)
-            } else {
-                SchemaError::Unavailable(error)
-            }
-        }
-        other => SchemaError::Apply(other),
-    })?;
+    let migrated = async {
+        // Take sqlx's migration lock early, so that an older broker cannot start between the check and the migrations.
+        // Afterwards it refuses the newer schema. Closing the connection releases the lock.
+        connection.lock().await.map_err(classify_migration_error)?;
+        refuse_older_brokers(&mut connection).await?;
+        migrate(&mut connection, &database, history, lock_timeout).await.map_err(classify_migration_error)
+    };
+    while_backend_is_active(pool, process, migrated).await??;
     database.warn();
     Ok(())
+}
+
+async fn refuse_older_brokers(connection: &mut PgConnection) -> Result<(), SchemaError> {
+    let running = older_brokers::running(connection).await;
+    let running = running.map_err(|error| classify_migration_error(MigrateError::Execute(error)))?;
+    if running.is_empty() { Ok(()) } else { Err(SchemaError::OlderBrokers(running)) }
 }
 
 /// Waits for `work` without a time limit, as long as the backend with the id `process` is still active.
@@ -198,28 +208,30 @@ async fn while_backend_is_active<T>(
     }
 }
 
-fn is_lock_timeout(error: &sqlx::Error) -> bool {
-    error.as_database_error().and_then(|db| db.code()).is_some_and(|code| code == "55P03")
+fn classify_migration_error(error: MigrateError) -> SchemaError {
+    match error {
+        MigrateError::Execute(error) | MigrateError::ExecuteMigration(error, _) if is_transient(&error) => {
+            let is_lock_timeout =
+                error.as_database_error().and_then(|db| db.code()).is_some_and(|code| code == "55P03");
+            if is_lock_timeout { SchemaError::Locked(error) } else { SchemaError::Unavailable(error) }
+        }
+        other => SchemaError::Apply(other),
+    }
 }
 
+/// Applies the missing migrations. The caller holds the migration lock.
 async fn migrate(
     connection: &mut PgConnection,
     database: &DatabaseCheck,
     history: History,
     lock_timeout: Duration,
 ) -> Result<(), MigrateError> {
-    // Take sqlx's migration lock early, so that it also covers the checks below. Closing the connection releases it.
-    connection.lock().await?;
     if history == History::InQueenSchema && compare(&applied(&mut *connection).await?, embedded()).is_ok() {
         return Ok(());
     }
     if history == History::InSqlxTable {
         sqlx::query(MOVE_HISTORY).execute(&mut *connection).await?;
     }
-    // Check for an empty schema only now, under the migration lock, because another broker may just have migrated.
-    let is_new: bool = sqlx::query_scalar("SELECT NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'queen')")
-        .fetch_one(&mut *connection)
-        .await?;
     connection.execute(AssertSqlSafe(format!("SET lock_timeout = {}", lock_timeout.as_millis()))).await?;
     let mut migrator = Migrator::with_migrations(MIGRATIONS.iter().map(|one| adapted(one, database)).collect());
     if !database.has_schema {
@@ -228,12 +240,7 @@ async fn migrate(
     // Use a separate history table, because an application that shares the database may migrate with `sqlx` too.
     migrator.dangerous_set_table_name("queen.migrations");
     // rustc cannot prove that the future of `Migrator::run` is `Send`, so call `run_direct`.
-    migrator.run_direct(None, &mut *connection, false).await?;
-    if is_new {
-        key_indexes::replace_in_new_database(connection).await?;
-        rival_indexes::replace_in_new_database(connection).await?;
-    }
-    Ok(())
+    migrator.run_direct(None, connection, false).await
 }
 
 /// Adapts a migration to this database's privileges and encoding. The result keeps the checksum of the original file,
@@ -267,15 +274,16 @@ async fn is_backend_active(pool: &Pool, process: i32) -> Result<bool, sqlx::Erro
 }
 
 /// Checks that the database has this binary's schema, without changing it. The role only needs to read
-/// `queen.migrations`.
+/// `queen.migrations` and `queen.brokers`.
 pub async fn verify(pool: &Pool) -> Result<(), SchemaError> {
-    let (_, _, database, history) = inspect(pool).await?;
+    let (mut connection, process, database, history) = inspect(pool).await?;
     let applied = match history {
         History::Missing => Vec::new(),
         History::InSqlxTable => return Err(SchemaError::Behind(FIRST_AFTER_HISTORY_MOVE)),
         History::InQueenSchema => applied(pool).await.map_err(classify_error)?,
     };
     compare(&applied, embedded())?;
+    while_backend_is_active(pool, process, refuse_older_brokers(&mut connection)).await??;
     database.warn();
     Ok(())
 }

@@ -106,13 +106,6 @@ impl Store {
         query.fetch_one(&self.pool).timed(DURING).await
     }
 
-    /// Returns the name of a broker that would not apply erasures to its spool. A silent one counts for as long as it is
-    /// listed, because a broker that is cut off from the database is the one that spools.
-    pub async fn broker_without_erasures(&self) -> StoreResult<Option<String>> {
-        let sql = "SELECT min(name) FROM queen.brokers WHERE NOT knows_job_queues";
-        sqlx::query_scalar(sql).fetch_one(&self.pool).timed(DURING).await
-    }
-
     /// Records an erasure. From here on, some broker will finish it.
     pub async fn begin_erasure(&self, id: Uuid, queue: QueueName<&str>, extent: Extent<'_>) -> StoreResult<()> {
         let query = sqlx::query("SELECT queen.begin_erasure($1, $2, $3, $4, $5)").bind(id).bind(queue.tenant.0);

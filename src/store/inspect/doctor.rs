@@ -56,8 +56,7 @@ impl Store {
                ARRAY(SELECT c.relname::text FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid \
                  WHERE c.relnamespace = 'queen'::regnamespace AND NOT i.indisvalid \
                    AND NOT EXISTS (SELECT FROM pg_stat_progress_create_index b WHERE b.index_relid = i.indexrelid) \
-                   AND NOT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = hashtext('queen.key_indexes')::oid \
-                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())) ORDER BY 1) AS invalid_indexes",
+                 ORDER BY 1) AS invalid_indexes",
         )
         .fetch_one(&self.pool)
         .timed("database report")

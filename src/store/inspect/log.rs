@@ -95,7 +95,7 @@ impl Store {
         let (ids, instants): (Vec<_>, Vec<_>) = wanted.iter().map(|(id, at)| (id.map(|id| id.0), *at)).unzip();
         let rows: Vec<(Option<i64>, Option<DateTime<Utc>>)> = sqlx::query_as(
             "SELECT s.base_offset, s.created_at FROM unnest($1::bigint[], $2::timestamptz[]) WITH ORDINALITY AS u (id, at, nth) \
-             LEFT JOIN LATERAL (SELECT queen.last_skipped(p.id, p.log_start, p.last_offset, u.at, NULL) AS skipped \
+             LEFT JOIN LATERAL (SELECT queen.last_skipped(p.id, p.log_start, p.last_offset, u.at, NULL, NULL) AS skipped \
                FROM queen.log_partitions p WHERE p.id = u.id AND p.last_write_at >= u.at LIMIT 1) p ON true \
              LEFT JOIN LATERAL (SELECT s.base_offset, s.created_at FROM queen.log_segments s \
                WHERE s.partition_id = u.id AND s.base_offset > p.skipped ORDER BY s.base_offset LIMIT 1) s ON true \

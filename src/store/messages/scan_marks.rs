@@ -13,13 +13,13 @@ use crate::store::error::{StoreResult, Timed};
 
 const DURING: &str = "paging partitions";
 
-/// A row's `xmin` has 32 bits, so a mark expires long before they wrap around.
+/// A row's `xmin` has 32 bits, so a mark expires long before they wrap around. The basis ends with a slash, as in the
+/// marks that release 0.7.0 has stored.
 const BEGIN_SCAN: &str = "SELECT s.basis, s.horizon, statement_timestamp() AS at, \
        pg_relation_size('queen.log_partitions') / 8192 AS table_pages, \
        m.horizon AS marked_horizon, m.pending, m.partitions, m.full_scan_at \
      FROM (SELECT g.id, pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS horizon, \
-         concat(queen.xid_origin(), '/', g.xmin, '/', (SELECT extract(epoch FROM back_to) FROM queen.clock WHERE one), '/', \
-           (SELECT writer FROM queen.older_seeks WHERE one AND g.seeks > 0)) AS basis \
+         concat(queen.xid_origin(), '/', g.xmin, '/', (SELECT extract(epoch FROM back_to) FROM queen.clock WHERE one), '/') AS basis \
        FROM queen.consumer_groups g WHERE g.id = $1 AND NOT g.fenced OFFSET 0) s \
      LEFT JOIN queen.scan_marks m ON m.group_id = $1 AND m.basis = s.basis AND s.horizon - m.horizon < 1000000000";
 

@@ -6,7 +6,6 @@ use chrono::{DateTime, Utc};
 use sqlx::postgres::PgListener;
 use uuid::Uuid;
 
-use crate::store::catalog::pauses::broker_without_pauses;
 use crate::store::database::migrate::schema_version;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::{Generation, Store};
@@ -23,7 +22,7 @@ pub struct PeerRow {
     pub name: String,
     /// Whether the broker has sent a heartbeat in the last ten seconds.
     pub is_alive: bool,
-    /// `None` for older brokers, which do not report their version.
+    /// `None` in a row that release 0.1 has left behind.
     pub version: Option<String>,
 }
 
@@ -46,9 +45,8 @@ impl Store {
     pub async fn heartbeat(&self, id: Uuid, name: &str) -> StoreResult<i64> {
         sqlx::query_scalar(
             "WITH me AS ( \
-               INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, knows_tenant_states, knows_job_queues, \
-                 knows_waiting_jobs, present_since, schema_version) \
-               VALUES ($1, $2, clock_timestamp(), $3, true, true, true, true, clock_timestamp(), $4) \
+               INSERT INTO queen.brokers (id, name, last_seen, version, schema_version) \
+               VALUES ($1, $2, clock_timestamp(), $3, $4) \
                ON CONFLICT (id) DO UPDATE SET last_seen = excluded.last_seen), \
              gone AS ( \
                DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \
@@ -78,25 +76,6 @@ impl Store {
         .timed("listing brokers")
         .await?;
         Ok(rows.into_iter().map(|(id, name, is_alive, version)| PeerRow { id, name, is_alive, version }).collect())
-    }
-
-    /// Whether any live broker is too old to support replaying a message to a single consumer group.
-    pub async fn has_broker_without_group_replays(&self) -> StoreResult<bool> {
-        sqlx::query_scalar(
-            "SELECT EXISTS (SELECT FROM queen.brokers \
-             WHERE NOT knows_group_replays AND last_seen > clock_timestamp() - interval '10 seconds')",
-        )
-        .fetch_one(&self.pool)
-        .timed("listing brokers")
-        .await
-    }
-
-    /// Whether any live broker is of release 0.6.0 or older.
-    pub async fn has_broker_without_schema_version(&self) -> StoreResult<bool> {
-        sqlx::query_scalar(concat!("SELECT (", broker_without_pauses!(), ") IS NOT NULL"))
-            .fetch_one(&self.pool)
-            .timed("listing brokers")
-            .await
     }
 
     /// Removes this broker from `queen.brokers`.

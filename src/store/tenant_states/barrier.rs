@@ -42,10 +42,6 @@ pub struct AbandonedSpool {
 /// The facts about a cell that are checked before a tenant is moved to or from it.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct CellFacts {
-    /// The names of live brokers that would misread the records of a move, or of the latest export format.
-    pub older_brokers: Vec<String>,
-    /// The names of live brokers whose version is too old for any import.
-    pub brokers_without_imports: Vec<String>,
     /// Whether the tenant has any queues, keys, timers, stream queries or unprocessed SQL pushes in this cell.
     pub has_data: bool,
     /// Whether a bulk replay or deletion of the tenant's dead letters, or a redrive task, is still running.
@@ -86,11 +82,7 @@ macro_rules! has_staged_rows {
 }
 
 const CELL_FACTS: &str = concat!(
-    "SELECT ARRAY (SELECT name FROM queen.brokers \
-         WHERE NOT knows_job_queues AND last_seen > clock_timestamp() - interval '10 seconds' ORDER BY name) AS older_brokers, \
-       ARRAY (SELECT name FROM queen.brokers \
-         WHERE NOT knows_tenant_states AND last_seen > clock_timestamp() - interval '10 seconds' ORDER BY name) AS brokers_without_imports, \
-       EXISTS (SELECT FROM queen.queues WHERE tenant = $1) OR EXISTS (SELECT FROM queen.kv WHERE tenant = $1) \
+    "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1) OR EXISTS (SELECT FROM queen.kv WHERE tenant = $1) \
          OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1) OR EXISTS (SELECT FROM queen.stream_queries WHERE tenant = $1) OR ",
     has_staged_rows!(),
     " AS has_data, EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND (ended_at IS NULL) IS TRUE) \

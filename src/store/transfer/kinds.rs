@@ -98,7 +98,7 @@ pub(super) const PARTITION_LIMITS: [Field; 2] = [
     ("maxConcurrencyPerPartition", "nullif(t.max_concurrency_per_partition, 0)", "int"),
     ("maxRatePerPartition", "nullif(t.max_rate_per_partition, 0)", "float8"),
 ];
-/// These fields of a replay never change, and are null if an older broker has stored it.
+/// These fields of a replay never change, and are null if release 0.6.0 or older has stored it.
 pub(super) const LINEAGE: [Field; 3] = [
     ("failedGroup", "t.failed_group", "text"),
     ("firstOffset", "t.first_offset", "bigint"),
@@ -280,7 +280,7 @@ pub static CURSOR: Kind = Kind {
         ("attempts", "t.attempts", "int"),
         ("attemptStart", "t.attempt_start", "bigint"),
         ("attemptEnd", "t.attempt_end", "bigint"),
-        // Earlier releases refuse a file with the negative entries that `queen.later_failures` adds.
+        // The format has no place for the negative entries that `queen.later_failures` adds.
         (
             "expiredLeaseEnds",
             "CASE WHEN 0 > ANY (t.expired_ends) \
@@ -312,7 +312,7 @@ pub static CURSOR: Kind = Kind {
                AND (coalesce(p.created_at, p.last_write_at) < g.subscribed_at OR (SELECT pg_visible_in_snapshot(s.writer, g.snapshot) \
                  FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start ORDER BY s.base_offset LIMIT 1)) \
                AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id LIMIT 1) IS NULL OFFSET 0) g \
-           WHERE q.has_snapshots AND exact <> queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, NULL) \
+           WHERE q.has_snapshots AND exact <> queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, NULL, NULL) \
            OFFSET 0) c WHERE name IS NOT NULL OFFSET 0) t",
     ),
     lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",

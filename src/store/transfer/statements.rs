@@ -127,9 +127,10 @@ impl Kind {
     /// payload's size but not its content. That is enough, because another field changes whenever the payload does.
     pub(super) fn digests(&self, filter: Filter<'_>) -> String {
         let mut rest = self.fields[self.keys..].to_vec();
-        // A record without a last error, a pause or limits per partition must keep the checksum that older brokers compute.
+        // The other cell may run the previous release, which must compute the same checksum. A last error, a pause and
+        // limits per partition therefore count only where they are set.
         rest.retain(|field| ![ERROR_OFFSET, PAUSED_UNTIL].contains(field) && !PARTITION_LIMITS.contains(field));
-        // So must a replay, whose lineage never changes.
+        // A replay's lineage never changes.
         rest.retain(|field| !LINEAGE.contains(field));
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
         let optional = match self {

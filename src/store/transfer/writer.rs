@@ -7,7 +7,6 @@ use super::WRITING;
 use super::digests::Filter;
 use super::kinds::{Kind, STREAM_STATE};
 use crate::ids::{IdSpace, TenantId};
-use crate::store::catalog::pauses::broker_without_pauses;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::lock_import;
 use crate::store::{Store, Transaction};
@@ -58,17 +57,6 @@ impl Writer {
         }
         let query = sqlx::query(AssertSqlSafe(kind.upsert())).bind(self.tenant.0).bind(records);
         Ok(query.execute(&mut *self.tx).timed(WRITING).await?.rows_affected() as usize)
-    }
-
-    /// Like [`Store::broker_without_waiting_jobs`], without a second connection.
-    pub async fn broker_without_waiting_jobs(&mut self) -> StoreResult<Option<String>> {
-        let query = sqlx::query_scalar("SELECT queen.broker_without_waiting_jobs()");
-        query.fetch_one(&mut *self.tx).timed(WRITING).await
-    }
-
-    /// Returns the name of a live broker that would deliver from a paused partition.
-    pub async fn broker_without_pauses(&mut self) -> StoreResult<Option<String>> {
-        sqlx::query_scalar(broker_without_pauses!()).fetch_one(&mut *self.tx).timed(WRITING).await
     }
 
     /// Deletes the records that match `filter`, except those whose key hash is in `keep`.

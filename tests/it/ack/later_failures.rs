@@ -33,7 +33,7 @@ async fn each_failing_message_runs_once_more_than_the_retry_limit() {
     }
 }
 
-/// Releases up to 0.5.0 refuse to import a negative `expiredLeaseEnds`.
+/// The export format has no negative `expiredLeaseEnds`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_has_no_mark_of_a_later_failure() {
     let broker = TestBroker::start().await;

@@ -148,7 +148,7 @@ async fn a_message_group_of_sqs_is_paused_for_the_default_group() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_is_unclear_or_too_early_changes_nothing() {
+async fn a_request_that_is_unclear_changes_nothing() {
     let broker = TestBroker::start().await;
     prepare(&broker, "q", json!({})).await;
     let ann = ("g", "q", "ann");
@@ -165,11 +165,6 @@ async fn a_request_that_is_unclear_or_too_early_changes_nothing() {
             switch(&broker, names, act, json!({})).await.expect(404);
         }
     }
-    let older = "INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, knows_tenant_states, knows_job_queues,
-        knows_waiting_jobs) VALUES (gen_random_uuid(), 'previous', now() + interval '1 hour', '0.6.0', true, true, true, true)";
-    broker.db.execute(older).await;
-    assert!(switch(&broker, ann, "pause", json!({})).await.expect(409).text.contains("previous"));
-    broker.db.execute("DELETE FROM queen.brokers WHERE name = 'previous'").await;
     broker.push_ids("q", "ann", ["next"]).await;
     assert_eq!(broker.pop(&waiting(any("q"))).await.ids(), ["next"]);
 }

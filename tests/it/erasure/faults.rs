@@ -73,19 +73,6 @@ async fn another_broker_finishes_and_audits_the_removal_of_a_killed_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_broker_blocks_erasures_while_it_is_cut_off() {
-    let broker = TestBroker::start().await;
-    broker.push(json!([secret("a")])).await;
-    let silent = "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'old', now() - interval '5 minutes')";
-    broker.db.execute(silent).await;
-    for path in ["q/messages", "q/partitions/p", "q/partitions/p/messages/a"] {
-        delete(&broker, path).await.expect(409);
-    }
-    broker.db.execute("DELETE FROM queen.brokers WHERE name = 'old'").await;
-    delete(&broker, "q/messages").await.expect(200);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_in_the_background_keeps_later_pushes_of_its_id() {
     let broker = TestBroker::start().await;
     let mut process = BrokerProcess::on(&broker.db.url).await;

@@ -304,16 +304,6 @@ async fn background_work_rests_during_a_hold_which_expires_unless_committed() {
     assert_eq!(standing(&broker, TENANT).await["state"], Value::Null);
     assert_eq!(tenant.pop(&pop).await.ids(), ["timer"]);
 
-    broker
-        .db
-        .execute(
-            "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'ancient', now() + '30 min')",
-        )
-        .await;
-    assert!(try_hold(&broker, TENANT, &id, 1000).await.expect(409).text.contains("ancient"));
-    assert!(
-        step(&broker, DEFAULT, json!({"step": "import", "peer": "other"})).await.expect(409).text.contains("ancient")
-    );
     for bad in [
         json!({"step": "jump", "id": id}),
         json!({"step": "commit"}),

@@ -12,7 +12,6 @@ mod held_up;
 mod histories;
 mod late;
 mod new_groups;
-mod older_brokers;
 mod order;
 mod push;
 mod rights;

@@ -101,9 +101,8 @@ async fn whatever_can_bring_old_messages_back_cancels_the_mark() {
     wide.broker.client().post_json(seek, &json!({ "timestamp": "2000-01-01T00:00:00Z" })).await.expect(200);
     assert!(wide.restart_and_find(&["old"]).await > PARTITIONS);
     for change in [
-        // The first and a later transaction of an older broker's seek.
+        // A seek in all partitions.
         "UPDATE queen.consumer_groups SET seeks = seeks + 1",
-        "UPDATE queen.log_consumers SET sought_after = NULL WHERE sought_after IS NOT NULL",
         // A move, a step of the clock, and a restored dump.
         "DO $$ BEGIN UPDATE queen.consumer_groups SET fenced = true; UPDATE queen.consumer_groups SET fenced = false; END $$",
         "UPDATE queen.clock SET back_from = now() - interval '1 hour', back_to = now() - interval '2 hours', seen_at = now()",
@@ -115,14 +114,13 @@ async fn whatever_can_bring_old_messages_back_cancels_the_mark() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_transaction_of_a_seek_changes_the_basis_of_its_own_group_only() {
+async fn every_transaction_of_a_seek_changes_the_basis_of_its_group() {
     let wide = Wide::consumed().await;
     let seek = "/api/v1/consumer-groups/g/queues/q/seek";
     wide.broker.client().post_json(seek, &json!({ "toEnd": true })).await.expect(200);
     // The group's row is newer than the lock that the fifth of seven transactions took.
-    let sql = "SELECT (SELECT age(xmin) FROM queen.consumer_groups) < (SELECT age(xmax) FROM queen.log_partitions WHERE name = 'p5'), \
-        (SELECT count(*) FROM queen.older_seeks)";
-    assert_eq!(sqlx::query_as::<_, (bool, i64)>(sql).fetch_one(&wide.db.pool).await.unwrap(), (true, 0));
+    let sql = "SELECT (SELECT age(xmin) FROM queen.consumer_groups) < (SELECT age(xmax) FROM queen.log_partitions WHERE name = 'p5')";
+    assert!(sqlx::query_scalar::<_, bool>(sql).fetch_one(&wide.db.pool).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -206,7 +206,7 @@ async fn the_walk_packs_what_is_kept() {
 }
 
 /// Entries of partitions that hold nothing or do not exist are harmless, and go: those of a restore, of a queue that an
-/// older broker deleted.
+/// earlier release deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_listed_for_nothing_goes() {
     let broker = TestBroker::tuned(Road::Fused, |config| {

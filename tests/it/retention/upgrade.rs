@@ -1,8 +1,7 @@
-//! From a row per partition and kind to lists (migration 0009), beside brokers of before.
+//! From a row per partition and kind to lists (migration 0009).
 
 use std::path::Path;
 
-use serde_json::json;
 use sqlx::migrate::Migrator;
 
 use super::starts_at;
@@ -15,7 +14,7 @@ async fn migrate_to(db: &Database, version: i64) {
     wanted.run(&db.pool).await.unwrap();
 }
 
-/// A database as brokers of before left it: 1,000 partitions of `q` in three ages, one of `r`.
+/// A database with schema version 8: 1,000 partitions of `q` in three ages, one of `r`.
 async fn before_the_lists() -> Database {
     let db = empty_database().await;
     migrate_to(&db, 8).await;
@@ -58,7 +57,6 @@ async fn rows_of_before_become_lists() {
         WHERE EXISTS (SELECT 1 FROM queen.log_age_lists l WHERE l.kind = k AND l.queue_id = p.queue_id
           AND p.id = ANY (l.partition_ids) AND l.oldest_at <= p.last_write_at)";
     assert_eq!(count(&db, exact).await, 2 * 1_001);
-    assert_eq!(count(&db, "SELECT pg_total_relation_size('queen.log_ages')").await, 8_192, "an empty index is left");
 
     db.execute("UPDATE queen.queues SET retention_enabled = true WHERE name = 'q'").await;
     starts_at(&db, "p2", 1).await;
@@ -66,39 +64,5 @@ async fn rows_of_before_become_lists() {
     assert_eq!(db.log_bounds("q", "p0").await, Some((0, 0, 0)));
     assert_eq!(db.log_bounds("q", "p1").await, Some((0, 0, 0)), "700 of 1000 seconds");
     assert_eq!(db.log_bounds("r", "p0").await, Some((0, 0, 0)));
-    broker.stop().await;
-}
-
-/// A rolling upgrade: pushes of a broker of before still enter what they find empty, and its retention stays away.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn brokers_of_before_list_what_they_push_and_leave_retention_alone() {
-    let db = before_the_lists().await;
-    let broker = Broker::tuned(&db.url, |_| {}).await;
-    broker.configure("q", json!({})).await;
-    db.walked().await;
-    db.execute("DELETE FROM queen.log_age_lists").await;
-    // What 0008's brokers run.
-    db.execute(
-        "INSERT INTO queen.log_ages (partition_id, kind, queue_id, oldest_at)
-         SELECT p.id, k.kind, p.queue_id, greatest(statement_timestamp(), p.last_write_at)
-         FROM queen.log_partitions p JOIN (VALUES (0), (1)) AS k (kind) ON true
-         WHERE p.name = 'p5' ORDER BY p.id, k.kind ON CONFLICT DO NOTHING",
-    )
-    .await;
-    let listed = "SELECT count(*) FROM queen.log_age_lists l JOIN queen.log_partitions p ON p.id = l.partition_ids[1]
-                   WHERE p.name = 'p5' AND cardinality(l.partition_ids) = 1 AND l.queue_id = p.queue_id";
-    assert_eq!(count(&db, listed).await, 2);
-    assert_eq!(count(&db, "SELECT count(*) FROM queen.log_ages").await, 0);
-    let taken = sqlx::query(
-        "INSERT INTO queen.loop_leases AS l (name, holder, held_until)
-         VALUES ('retention', gen_random_uuid(), clock_timestamp() + make_interval(secs => 15))
-         ON CONFLICT (name) DO UPDATE SET holder = excluded.holder, held_until = excluded.held_until
-         WHERE l.holder = excluded.holder OR l.held_until < clock_timestamp()",
-    )
-    .execute(&db.pool)
-    .await
-    .unwrap();
-    assert_eq!(taken.rows_affected(), 0);
-    assert_eq!(broker.push_ids("q", "p5", ["n"]).await[0].offset, Some(1));
     broker.stop().await;
 }

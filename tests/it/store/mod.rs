@@ -9,4 +9,5 @@ mod plans;
 mod schema;
 mod sizes;
 pub mod tls;
+mod upgrades;
 mod urls;

@@ -4,7 +4,6 @@ mod chosen;
 mod load;
 mod rivals;
 mod source;
-mod upgrade;
 
 use regent::config::Config;
 use regent::ids::QueueId;

@@ -52,31 +52,3 @@ async fn a_database_of_the_version_before_is_taken_over_by_two_at_once() {
     }
     of_an_application().run(&db.pool).await.unwrap();
 }
-
-/// During a rolling upgrade, an older broker may run under a role that has privileges only on the tables that it knows.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_role_of_an_older_broker_can_still_write_after_the_migrations() {
-    let db = empty_database().await;
-    sqlx::sqlx_macros::migrate!("./migrations").run_to(46, &db.pool).await.unwrap();
-    let role = format!("older_{}", uuid::Uuid::new_v4().simple());
-    let run = async |sql: String| sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&db.pool).await.unwrap();
-    run(format!(
-        "CREATE ROLE {role}; GRANT USAGE ON SCHEMA queen TO {role};
-         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA queen TO {role};
-         GRANT USAGE, SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA queen TO {role}"
-    ))
-    .await;
-    sqlx::sqlx_macros::migrate!("./migrations").run(&db.pool).await.unwrap();
-    run(format!(
-        "SET LOCAL ROLE {role};
-         INSERT INTO queen.queues (name) VALUES ('q');
-         UPDATE queen.queues SET retention_enabled = true, retention_seconds = 60;
-         DELETE FROM queen.leases;
-         DELETE FROM queen.queues"
-    ))
-    .await;
-    let deleted: i64 =
-        sqlx::query_scalar("SELECT count(*) FROM queen.deleted_queues").fetch_one(&db.pool).await.unwrap();
-    assert_eq!(deleted, 1);
-    run(format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
-}

@@ -11,7 +11,7 @@ const CARRIED: &str = "consumer_groups:14 dead_letters:17 group_replays:10 kv:9 
 const LEFT_OUT: &str = "group_uses older_seeks problems unread_expiries queue_intake queue_usage scan_marks \
     audit_trail broker_minutes broker_words brokers clock clock_marks consumer_reports deleted_names deleted_queues empty_partitions \
     group_allowances group_minutes import_parts import_staged imports key_locks lag_minutes lease_acks leases letter_jobs lifetime log_age_lists \
-    log_ages loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \
+    loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \
     retention_queues retention_rechecks settled_partitions spool_marks spool_positions spools staged_acks \
     staged_letters stats stream_removals suspect_leases system_state tenant_arrivals tenant_roles tenant_states timer_counts trace_names \
     erasures former_partitions trace_totals traces turns";

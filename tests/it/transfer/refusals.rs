@@ -66,11 +66,6 @@ async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
     target.post_json("/api/v1/stats/refresh", &json!({})).await.expect(200);
     is_refused(&target, &format!("{huge}\n{end}"), "offsets in the file are too large").await;
 
-    let older = "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'older', now() + interval '1 hour')";
-    target.db.execute(older).await;
-    is_refused(&target, &file, "too old for imports").await;
-    target.db.execute("DELETE FROM queen.brokers WHERE name = 'older'").await;
-
     let limits = format!("/api/v1/system/limits/{}", super::DEFAULT_TENANT);
     for (limit, cause) in
         [(json!({"queues": 1}), "2 queues, but its limit is 1"), (json!({"storedBytes": 9}), "stored bytes")]

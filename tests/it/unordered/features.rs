@@ -28,8 +28,6 @@ async fn features_that_need_order_are_refused() {
     broker.pop_reply(&any().set("conflation", true)).await.expect_refusal(&["conflation", "ordered"]);
     let query = json!({ "name": "sums", "source_queue": "jobs", "config_hash": "h" });
     assert!(broker.post_json("/streams/v1/queries", &query).await.expect(400).text.contains("ordered"));
-    broker.db.execute("INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'old', now())").await;
-    assert!(merge(&broker, json!({ "ordered": false })).await.expect(409).text.contains("upgrade"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -22,10 +22,6 @@ use crate::harness::{Client, Message, PATIENCE, Pop, Road, TestBroker, numbered}
 const GROUP: &str = "workers";
 /// A rate whose second message no test can wait for.
 const SLOW_RATE: f64 = 0.001;
-/// Registers a broker of release 0.5.0, which stays alive until its row is deleted.
-const OLDER_BROKER: &str = "
-    INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, knows_tenant_states, knows_job_queues)
-    VALUES (gen_random_uuid(), 'previous', now() + interval '1 hour', '0.5.0', true, true, true)";
 
 /// Starts a broker with the unordered queue `jobs`, which holds the messages `m0`, `m1` and so on.
 async fn jobs(count: usize, options: Value) -> TestBroker {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::{GROUP, OLDER_BROKER, SLOW_RATE, any, expire, job, jobs, merge, receive_only, settle, take};
+use super::{GROUP, SLOW_RATE, any, expire, job, jobs, merge, receive_only, settle, take};
 use crate::harness::{Aged, Client, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 const OPTIONS: [&str; 2] = ["maxConcurrencyPerPartition", "maxRatePerPartition"];
@@ -208,13 +208,6 @@ async fn a_limit_that_cannot_hold_is_refused() {
         assert_eq!(merge(&broker, json!({ option: valid })).await.expect(200).json()["options"][option], valid);
         merge(&broker, json!({ "ordered": true })).await.expect_refusal(&[option, "ordered"]);
         merge(&broker, json!({ option: 0 })).await.expect(200);
-    }
-
-    broker.db.execute(OLDER_BROKER).await;
-    for option in OPTIONS {
-        let refused = merge(&broker, json!({ option: 1 })).await.expect(409).text;
-        assert!(refused.contains("previous") && refused.contains(option), "{refused}");
-        merge(&broker, json!({ option: 0, "maxConcurrency": 5 })).await.expect(200);
     }
 }
 

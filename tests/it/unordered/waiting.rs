@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{GROUP, OLDER_BROKER, any, expire, follow_up, job, jobs, receive_only, settle, take};
+use super::{GROUP, any, expire, follow_up, job, jobs, receive_only, settle, take};
 use crate::harness::{Client, Message, PATIENCE, Pop, TestBroker, eventually};
 
 const INTERFACES: [&str; 5] = ["http", "transaction", "sql", "delayed http", "delayed sql"];
@@ -280,21 +280,6 @@ async fn a_header_that_would_be_ignored_is_refused() {
         let error = push_via(&broker, via, invalid.clone()).await.expect_err(via);
         assert!(error.contains("queen-wait") && error.contains("earlier"), "{via}: {error}");
     }
-
-    broker.db.execute(OLDER_BROKER).await;
-    // A broker may learn of the older one a moment later. Its own queue keeps these attempts apart.
-    let attempt = json!({ "items": [follow_up("attempts", "p", "after")] }).to_string();
-    eventually(PATIENCE, async || broker.push_body(attempt.clone()).await.status == 409).await;
-    for via in INTERFACES {
-        let error = push_via(&broker, via, follow_up("jobs", "p", "after")).await.expect_err(via);
-        assert!(error.contains("queen-wait") && error.contains("previous"), "{via}: {error}");
-    }
-    push(&broker, &["plain"]).await;
-    settle(&broker, &receive_only(&broker, &take(9), &["plain"]).await, "completed").await;
-
-    broker.db.execute("DELETE FROM queen.brokers WHERE name = 'previous'").await;
-    eventually(PATIENCE, async || push_via(&broker, "http", follow_up("jobs", "p", "after")).await.is_ok()).await;
-    receive_only(&broker, &take(9), &["after"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -60,18 +60,11 @@ impl DeadLetters {
             return Err(ReplayError::Timer);
         }
         if to.only_failed_group {
-            self.check_brokers().await?;
             self.check_group(&letter, to).await?;
         }
         let replayed = self.move_to(&letter, to, &held).await;
         count(&replayed);
         replayed
-    }
-
-    /// Fails unless every running broker can handle a replay for one consumer group.
-    pub async fn check_brokers(&self) -> Result<(), ReplayError> {
-        let has_older = self.store.has_broker_without_group_replays().await.map_err(BrokerError::from)?;
-        if has_older { Err(ReplayError::OlderBroker) } else { Ok(()) }
     }
 
     /// Fails unless the group that failed exists on the destination queue. If that queue has no groups yet, none can

@@ -84,12 +84,6 @@ fn require(condition: bool, otherwise: &str) -> Result<(), MoveError> {
     if condition { Ok(()) } else { Err(MoveError::Conflict(otherwise.to_owned())) }
 }
 
-fn older_brokers(facts: &CellFacts) -> Option<String> {
-    let names = facts.older_brokers.join(", ");
-    (!names.is_empty())
-        .then(|| format!("These brokers are too old to take part in a move: {names}. Upgrade or stop them."))
-}
-
 fn spool_obstacle(spool: &SpoolRow, problem: &str) -> String {
     let SpoolRow { id, broker_name, directory, .. } = spool;
     format!(
@@ -118,8 +112,8 @@ impl TenantWatch {
 
     pub async fn move_status(&self, tenant: TenantId) -> BrokerResult<TenantMoveStatus> {
         let (facts, spools) = (self.store.cell_facts(tenant).await?, self.store.abandoned_spools().await?);
-        let mut obstacles: Vec<String> = older_brokers(&facts).into_iter().collect();
-        obstacles.extend(spools.iter().map(|spool| spool_obstacle(&spool.row, "is not running")));
+        let mut obstacles: Vec<String> =
+            spools.iter().map(|spool| spool_obstacle(&spool.row, "is not running")).collect();
         if facts.has_letter_job {
             obstacles.push(LETTER_JOB.to_owned());
         }
@@ -138,7 +132,6 @@ impl TenantWatch {
     pub async fn import(&self, tenant: TenantId, source: Peer<'_>, earlier: Option<Uuid>) -> Result<Uuid, MoveError> {
         const HAS_DATA: &str = "The target cell already has queues, keys or timers of this tenant. Delete them first.";
         let (facts, state) = (self.store.cell_facts(tenant).await?, self.store.tenant_state(tenant).await?);
-        older_brokers(&facts).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
         if let Some(earlier) = earlier {
             return self
                 .store
@@ -183,7 +176,6 @@ impl TenantWatch {
         target: Peer<'_>,
         length: Duration,
     ) -> Result<Uuid, MoveError> {
-        older_brokers(&self.store.cell_facts(tenant).await?).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
         let (hold, deadline) = (Uuid::new_v4(), Instant::now() + length / 2);
         let has_begun = self.store.begin_hold(tenant, (id, hold), target, length).await?;
         require(has_begun, "Another move holds this tenant, or has taken it to another cell.")?;
@@ -222,11 +214,10 @@ impl TenantWatch {
         }
         // Check again for unprocessed messages and timers, because a file import may have added some.
         require(!self.store.has_staged_rows(tenant).await?, STAGED)?;
-        // Until now, a job or a broker could still start.
+        // Until now, a job could still start.
         let facts = self.store.cell_facts(tenant).await?;
         require(!facts.has_letter_job, LETTER_JOB)?;
         require(!facts.has_erasure, ERASURE)?;
-        older_brokers(&facts).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
         require(self.store.seal_hold(tenant, hold).await?, ENDED)
     }
 

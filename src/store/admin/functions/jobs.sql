@@ -131,14 +131,3 @@ EXCEPTION WHEN lock_not_available THEN
     outcome := 'locked';
 END $$;
 GRANT EXECUTE ON FUNCTION queen.change_job(bigint, int, bigint, uuid, boolean, boolean) TO PUBLIC;
-
--- The form that brokers of release 0.5 call. The arrays list the cursors that may have something to deliver.
-CREATE OR REPLACE FUNCTION queen.change_job(part bigint, reader int, target bigint, lease uuid, gives_up boolean,
-    OUT outcome text, OUT partitions bigint[], OUT groups int[])
-LANGUAGE plpgsql AS $$
-BEGIN
-    outcome := queen.change_job(part, reader, target, lease, gives_up, false);
-    partitions := ARRAY[part];
-    groups := ARRAY[reader];
-END $$;
-GRANT EXECUTE ON FUNCTION queen.change_job(bigint, int, bigint, uuid, boolean) TO PUBLIC;

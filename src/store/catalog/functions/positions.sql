@@ -61,7 +61,7 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.last_skipped(bigint, bigint, bigint, timestamptz, pg_snapshot, bigint) TO PUBLIC;
 
--- The form of last_skipped that older brokers call. It has no `origin`.
+-- Only release 0.7.0 calls this form, which has no `origin`.
 CREATE OR REPLACE FUNCTION queen.last_skipped(partition bigint, log_start bigint, last_offset bigint, since timestamptz, seen pg_snapshot)
 RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 DECLARE

@@ -5,8 +5,8 @@ CREATE OR REPLACE FUNCTION queen.default_tenant() RETURNS uuid LANGUAGE sql IMMU
     RETURN '00000000-0000-0000-0000-000000000001'::uuid;
 GRANT EXECUTE ON FUNCTION queen.default_tenant TO PUBLIC;
 
--- Trigger: records a deletion in deleted_queues, and removes up to ten entries that are older than a year. It also records the deletions of
--- older brokers. It runs as its owner, because the role of an older broker may lack privileges on the tables that it writes.
+-- Trigger: records a deletion in deleted_queues, and removes up to ten entries that are older than a year. It runs as its owner, because the
+-- caller's role may lack privileges on the tables that it writes.
 CREATE OR REPLACE FUNCTION queen.record_queue_deletion() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN

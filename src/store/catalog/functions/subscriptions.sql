@@ -3,7 +3,7 @@
 -- Trigger: moves the groups that were waiting for a new queue from queue_subscriptions to consumer_groups. A transaction that adds a
 -- subscription, by queue name or by label, takes the same advisory lock exclusively. So either this transaction sees the subscription, or
 -- the subscriber sees the queue. The group starts a minute before the queue's creation, because the clock may be set back a little before
--- the first push. It runs as its owner, because the role of an older broker may lack privileges on the tables that it writes.
+-- the first push. It runs as its owner, because the caller's role may lack privileges on the tables that it writes.
 CREATE OR REPLACE FUNCTION queen.register_waiting_groups() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN

@@ -92,15 +92,6 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.update_allowance TO PUBLIC;
 
--- The form of update_allowance that brokers of release 0.4 call.
-CREATE OR REPLACE FUNCTION queen.spend_allowance(reader int, concurrency_max int, rate_max int, partitions bigint[], leases uuid[], messages bigint,
-    OUT slots_left bigint, OUT tokens_left float8) LANGUAGE plpgsql AS $$
-BEGIN
-    SELECT * INTO slots_left, tokens_left
-    FROM queen.update_allowance(reader, concurrency_max, rate_max, partitions, leases, messages, concurrency_max);
-END $$;
-GRANT EXECUTE ON FUNCTION queen.spend_allowance TO PUBLIC;
-
 -- Returns the tokens of messages that were leased and not delivered. The next reader caps the bucket.
 CREATE OR REPLACE FUNCTION queen.refund_tokens(reader int, messages bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN

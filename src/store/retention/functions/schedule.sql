@@ -1,7 +1,7 @@
 -- The schedule of retention.
 
 -- Trigger: makes retention check a queue immediately when it is created, or its retention or deduplication changes. It locks
--- retention_rechecks before retention_queues, as the retention loop does. It runs as its owner, because the role of an older broker may
+-- retention_rechecks before retention_queues, as the retention loop does. It runs as its owner, because the caller's role may
 -- lack privileges on the tables that it writes.
 CREATE OR REPLACE FUNCTION queen.note_queue_windows() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
@@ -20,12 +20,3 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.note_queue_windows FROM PUBLIC;
-
--- Trigger: turns a row for log_ages into a row of log_age_lists.
-CREATE OR REPLACE FUNCTION queen.list_age() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-    INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
-    VALUES (NEW.kind, NEW.queue_id, NEW.oldest_at, ARRAY[NEW.partition_id]);
-    RETURN NULL;
-END $$;
-GRANT EXECUTE ON FUNCTION queen.list_age TO PUBLIC;

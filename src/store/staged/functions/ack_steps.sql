@@ -220,7 +220,7 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.refuse_lease FROM PUBLIC;
 
--- Trigger: deletes the rows of settled_partitions that belong to deleted leases. It runs as its owner, because the role of an older broker
+-- Trigger: deletes the rows of settled_partitions that belong to deleted leases. It runs as its owner, because the caller's role
 -- may lack privileges on the tables that it writes.
 CREATE OR REPLACE FUNCTION queen.purge_settled_partitions() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$

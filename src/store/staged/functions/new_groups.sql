@@ -41,8 +41,7 @@ BEGIN
             WHERE g.id = run.group_id AND g.seeks IS NULL AND run.first - 1 = coalesce((
                 SELECT queen.last_skipped(p.id, p.log_start, p.last_offset, queen.start_time(g.subscribed_at, g.registered_at),
                                           g.snapshot, g.snapshot_origin)
-                FROM queen.log_partitions p WHERE p.id BETWEEN run.partition_id AND run.partition_id ORDER BY p.id DESC LIMIT 1), -1)
-            ON CONFLICT DO NOTHING;
+                FROM queen.log_partitions p WHERE p.id BETWEEN run.partition_id AND run.partition_id ORDER BY p.id DESC LIMIT 1), -1);
             CONTINUE;
         END IF;
         -- Only a cursor that is directly before the run can move without passing a message that the group must receive.

@@ -174,13 +174,3 @@ BEGIN
     END IF;
 END $$;
 REVOKE ALL ON FUNCTION queen.ring FROM PUBLIC;
-
--- Trigger: stops an older broker from storing a staged message without its headers. It recognizes such a broker by the text of its
--- statement. That broker then holds the partition's messages back, and a current broker stores them in order.
-CREATE OR REPLACE FUNCTION queen.guard_staged_headers() RETURNS trigger
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    RAISE EXCEPTION 'this broker is too old to store a message with headers in queue "%"; an upgraded broker will store it', OLD.queue
-        USING ERRCODE = 'feature_not_supported';
-END $$;
-REVOKE ALL ON FUNCTION queen.guard_staged_headers FROM PUBLIC;

@@ -43,23 +43,16 @@ REVOKE ALL ON FUNCTION queen.checked_headers FROM PUBLIC;
 -- Raises unless an application may send this header, whose name starts with queen-.
 CREATE OR REPLACE FUNCTION queen.check_reserved_header(name text, value jsonb) RETURNS void
 LANGUAGE plpgsql AS $$
-DECLARE
-    older_broker text;
 BEGIN
     IF name <> 'queen-wait' THEN
         PERFORM queen.refuse_value(format('options.headers.%s: names that start with queen- are reserved', name));
     ELSIF value <> '"earlier"' THEN
         PERFORM queen.refuse_value('options.headers.queen-wait must be "earlier"');
     END IF;
-    older_broker := queen.broker_without_waiting_jobs();
-    IF older_broker IS NOT NULL THEN
-        RAISE EXCEPTION 'upgrade the broker "%" before sending the header queen-wait', older_broker USING ERRCODE = 'feature_not_supported';
-    END IF;
 END $$;
 REVOKE ALL ON FUNCTION queen.check_reserved_header FROM PUBLIC;
 
--- Returns the name of a live broker that knows neither the header queen-wait nor the limits per partition. Such a broker cannot start on
--- this schema, so it has been running since before the migration.
+-- Only release 0.7.0 calls this function.
 CREATE OR REPLACE FUNCTION queen.broker_without_waiting_jobs() RETURNS text
 LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -214,11 +207,3 @@ BEGIN
     RAISE EXCEPTION '%', message USING ERRCODE = 'invalid_parameter_value';
 END $$;
 REVOKE ALL ON FUNCTION queen.refuse_value FROM PUBLIC;
-
--- Unused. Earlier versions of push and push_many called it to reject all options.
-CREATE OR REPLACE FUNCTION queen.refuse_options(options jsonb) RETURNS void
-LANGUAGE plpgsql AS $$
-BEGIN
-    RAISE EXCEPTION 'this version knows no options, got %', options USING ERRCODE = 'invalid_parameter_value';
-END $$;
-REVOKE ALL ON FUNCTION queen.refuse_options FROM PUBLIC;

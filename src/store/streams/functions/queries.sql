@@ -1,7 +1,7 @@
 -- Stream queries.
 
--- Trigger: deletes the stream queries that read a deleted queue, and schedules the removal of their state. It also covers the deletions of
--- older brokers. It runs as its owner, because the role of an older broker may lack privileges on the tables that it writes.
+-- Trigger: deletes the stream queries that read a deleted queue, and schedules the removal of their state. It runs as its owner, because
+-- the caller's role may lack privileges on the tables that it writes.
 CREATE OR REPLACE FUNCTION queen.delete_stream_queries() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN

@@ -217,7 +217,6 @@ BEGIN
             wait := date_part('epoch', limited_until - visit.at);
             RETURN NEXT;
             kind := 'limited';
-            pop := NULL;
         ELSIF due <= visit.at THEN
             -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
             wait := 0.25;
@@ -225,8 +224,6 @@ BEGIN
                                   THEN queen.last_delivery_ends(reader, reaper, visit.at) END;
             IF blocked_until IS NOT NULL THEN
                 kind := 'blocked';
-                -- Brokers of release 0.4 ignore an unknown kind only if it names no pop.
-                pop := NULL;
                 RETURN NEXT;
                 kind := 'visited';
                 -- The broker polls one blocked partition at a time for the end of that delivery.

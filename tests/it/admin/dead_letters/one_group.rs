@@ -182,33 +182,19 @@ async fn a_job_replays_each_letter_for_its_own_group() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_values_and_a_running_older_broker_leave_the_letter_in_place() {
+async fn bad_values_leave_the_letter_in_place() {
     let broker = TestBroker::start().await;
     let partition = give_up(&broker, "q", "p", "mail", &["a"]).await;
     let single = format!("/api/v1/dlq/{}/replay", row_id(&broker, "a").await);
     let paths = [single.as_str(), &format!("{}/retry", address(&partition, "a")), "/api/v1/dlq/replay"];
-    // The heartbeat of an older broker, which stays recent however long the test takes.
-    let heartbeat = "INSERT INTO queen.brokers (id, name, last_seen, version) VALUES (gen_random_uuid(), 'old', now() + '1 h', '0.1.0')";
-    broker.db.execute(heartbeat).await;
-    for (value, status) in [(json!("true"), 400), (json!(1), 400), (json!(true), 409)] {
+    for value in [json!("true"), json!(1)] {
         for path in paths {
-            let text =
-                broker.post_json(path, &json!({"queue": "q", "onlyFailedGroup": value})).await.expect(status).text;
+            let text = broker.post_json(path, &json!({"queue": "q", "onlyFailedGroup": value})).await.expect(400).text;
             assert!(text.contains("onlyFailedGroup"), "{text}");
         }
     }
     broker.post_json("/api/v1/dlq/delete", &json!({"queue": "q", "onlyFailedGroup": true})).await.expect(400);
     assert_eq!(listed(&broker, "").await, ["a"]);
-
-    // An older broker that was only frozen can neither read the message nor take a step of such a job.
-    broker.db.execute("UPDATE queen.brokers SET last_seen = now() - interval '1 minute' WHERE name = 'old'").await;
-    broker.post_json(&single, &only()).await.expect(200);
-    let version =
-        sqlx::query_scalar::<_, i32>("SELECT get_byte(frames, 0) FROM queen.log_segments WHERE base_offset = 1");
-    assert_eq!(version.fetch_one(&broker.db.pool).await.unwrap(), 2);
-    broker.post_json("/api/v1/dlq/replay", &json!({"queue": "q", "onlyFailedGroup": true})).await.expect(202);
-    let taken = sqlx::query("UPDATE queen.letter_jobs SET holder = gen_random_uuid()").execute(&broker.db.pool).await;
-    assert!(taken.unwrap_err().to_string().contains("only_failed_group_needs_upgraded_broker"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -71,24 +71,3 @@ async fn an_operation_on_a_partition_that_is_too_large_to_sort_keeps_its_filter(
     assert_eq!(json!([job["total"], job["done"]]), json!([20_302, 20_302]));
     assert_eq!(listed(&broker, "").await, ["m1", "d1"]);
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_broker_never_runs_an_operation_on_a_partition() {
-    let broker = customers().await;
-    let heartbeat = "INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays) \
-         VALUES (gen_random_uuid(), 'old', now() + '1 h', '0.6.0', true)";
-    broker.db.execute(heartbeat).await;
-    for action in ["replay", "delete"] {
-        let reply = broker.post_json(&format!("/api/v1/dlq/{action}"), &json!({"partition": "bob"})).await.expect(409);
-        assert!(reply.text.contains("older version"), "{}", reply.text);
-    }
-    let page = broker.post("/console/replay-letters", "partition=bob").await.text;
-    assert!(page.contains("Nothing was changed") && page.contains("older version"), "{page}");
-    assert_eq!(listed(&broker, "").await.len(), 4);
-
-    // A broker that starts later, or was only frozen, cannot take a step either.
-    broker.db.execute("DELETE FROM queen.brokers WHERE name = 'old'").await;
-    bulk(&broker, "delete", json!({"partition": "bob"})).await;
-    let take = sqlx::query("UPDATE queen.letter_jobs SET holder = $1, upgraded_holder = $1").bind(uuid::Uuid::new_v4());
-    assert!(take.execute(&broker.db.pool).await.unwrap_err().to_string().contains("partition_needs_upgraded_broker"));
-}

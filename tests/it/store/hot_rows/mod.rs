@@ -5,7 +5,6 @@ mod notifications;
 mod old_versions;
 mod pruning;
 mod uniqueness;
-mod upgrade;
 
 use sqlx::{AssertSqlSafe, Executor, PgConnection};
 

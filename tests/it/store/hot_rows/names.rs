@@ -96,7 +96,7 @@ async fn create_and_delete(client: &Client, db: &Database, shard: &Value, round:
     stream(client, shard, "cycle", json!([upsert("kept")])).await;
 }
 
-/// An older broker's upsert draws its id first, and then waits for the purge of the expired row.
+/// An insert without the name's lock draws its id first, and then waits for the purge of the expired row.
 async fn a_key_whose_id_was_drawn_before_a_purge_is_found(client: &Client, db: &Database) {
     run(client, "kv", put("late", 1)).await;
     let id = number(db, "SELECT nextval('queen.row_ids')").await;

@@ -81,13 +81,11 @@ fn faults_in(source: &str, indexes: &Indexes) -> BTreeSet<String> {
     faults
 }
 
-/// Returns the faults of each file with the indexes of this database, and its definition of `queen.index_key`.
-pub(super) async fn faults(db: &Database) -> Vec<(PathBuf, BTreeSet<String>)> {
-    let definition = sqlx::query_scalar("SELECT prosrc LIKE '%greatest%' FROM pg_proc WHERE proname = 'index_key'");
-    let spelling = if definition.fetch_one(&db.pool).await.unwrap() { "GREATEST(" } else { "(" };
-    let (indexes, store) = (Indexes::of(db).await, Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store"));
+/// Returns the faults of each file.
+fn faults(indexes: &Indexes) -> Vec<(PathBuf, BTreeSet<String>)> {
+    let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store");
     let of_file =
-        |path: PathBuf| (path.clone(), faults_in(&read(path).replace("queen.index_key(", spelling), &indexes));
+        |path: PathBuf| (path.clone(), faults_in(&read(path).replace("queen.index_key(", "GREATEST("), indexes));
     files(&store).into_iter().map(of_file).filter(|(_, faults)| !faults.is_empty()).collect()
 }
 
@@ -102,6 +100,9 @@ async fn no_condition_in_the_source_fits_two_indexes() {
     ] {
         assert_eq!(faults_in(faulty, &indexes).len(), 1, "{faulty}");
     }
-    let faults = faults(&db).await;
-    assert!(faults.is_empty(), "{faults:#?}");
+    let found = faults(&indexes);
+    assert!(found.is_empty(), "{found:#?}");
+
+    db.execute("CREATE INDEX rival ON queen.dead_letters (id)").await;
+    assert!(faults(&Indexes::of(&db).await).iter().any(|(path, _)| path.ends_with("store/dead_letters.rs")));
 }

@@ -1,0 +1,2 @@
+DROP TRIGGER guard_headers ON queen.staged_messages;
+DROP FUNCTION queen.guard_staged_headers;
