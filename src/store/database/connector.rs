@@ -274,12 +274,8 @@ impl Servers {
             Err(error) => error,
         };
         let has_no_tls = |error: &Error| matches!(TlsError::of(error), Some(TlsError::NotOffered));
-        let may_differ = match first {
-            // TLS is expected here, so fall back to plaintext only if the server has no TLS, never after a bad
-            // certificate.
-            Encryption::Tls => has_no_tls(&rejection),
-            _ => TlsError::of(&rejection).is_some() || lacks_hba_entry(&rejection),
-        };
+        // Unlike libpq, never fall back to plaintext after TLS has failed, or a damaged file would expose all traffic.
+        let may_differ = has_no_tls(&rejection) || first != Encryption::Tls && lacks_hba_entry(&rejection);
         let Some(second) = second.filter(|_| may_differ) else { return Err(rejection) };
         match self.open(host, options, second).await {
             Ok(opened) => {

@@ -62,7 +62,7 @@ pub(super) struct ClientSettings {
     /// missing. All clones share this flag.
     pub(super) has_seen_revocation_list: Arc<AtomicBool>,
     /// Whether a connection fails if the root file has been removed. If TLS is optional, verification is skipped instead,
-    /// as in libpq, because a failed handshake would lead to plaintext.
+    /// as in libpq.
     pub(super) needs_root_file: bool,
     pub(super) checks_name: bool,
     /// Whether the host name is sent in the handshake (SNI).
