@@ -40,7 +40,8 @@ macro_rules! partition_backlog {
 /// SQL joins that compute the lag of the cursor row `c` in the partition row `p`. `w.lag` counts the uncompleted
 /// messages, `w.first` is the offset of the first one, and `s.created_at` is its commit time. On an unordered queue,
 /// `s.created_at` is the earliest time since which a message has been deliverable, or NULL if none is. It is the earlier of
-/// `s.new_at` and `s.redelivery_at`.
+/// `s.new_at` and `s.redelivery_at`. An import stores a message that was leased as due since the epoch, and it waits
+/// from the time of that import.
 macro_rules! position_lag {
     () => {
         " CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) + 1 AS first, \
@@ -48,7 +49,7 @@ macro_rules! position_lag {
           LEFT JOIN LATERAL (SELECT least(new_at, redelivery_at) AS created_at, new_at, redelivery_at FROM (SELECT \
             (SELECT s.created_at FROM queen.log_segments s WHERE (c.handed_out >= p.last_offset) IS NOT TRUE AND s.partition_id = c.partition_id \
                AND s.base_offset <= greatest(w.first, c.handed_out + 1) ORDER BY s.base_offset DESC LIMIT 1) AS new_at, \
-            CASE WHEN c.next_due <= statement_timestamp() THEN (SELECT due_at FROM queen.deliveries \
+            CASE WHEN c.next_due <= statement_timestamp() THEN (SELECT coalesce(nullif(due_at, 'epoch'), started_at) FROM queen.deliveries \
               WHERE queen.index_key(group_id) = c.group_id AND queen.index_key(partition_id) = c.partition_id \
                 AND queen.index_key(due_at) BETWEEN c.next_due AND statement_timestamp() AND log_offset + 0 >= w.first \
                 ORDER BY queen.index_key(due_at) LIMIT 1) END AS redelivery_at WHERE w.lag > 0 OFFSET 0) due) s ON true "

@@ -63,3 +63,14 @@ async fn limits_and_waiting_jobs_survive_an_export() {
     import(&target, &[], &export(&source, &[]).await).await;
     check_copy(&target).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_was_leased_lags_from_the_time_of_its_import() {
+    let (source, target) = (TestBroker::start().await, TestBroker::start().await);
+    source.configure("q", json!({ "ordered": false })).await;
+    source.push_ids("q", "p", ["a"]).await;
+    receive_only(&source, &pop("q"), &["a"]).await;
+    import(&target, &[], &export(&source, &[]).await).await;
+    let group = target.get(&format!("/api/v1/consumer-groups/{GROUP}")).await.expect(200).json();
+    std::assert_matches!(group["q"]["partitions"][0]["timeLagSeconds"].as_i64(), Some(0..3_600), "{group}");
+}
