@@ -147,7 +147,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                     }
                 }
                 if let (None, Some(raw)) = (&transaction_id, snake_case_id) {
-                    // A `transaction_id` of the wrong type is no error, because older versions ignored it.
+                    // A `transaction_id` of the wrong type is no error, because Queen MQ's protocol ignores it.
                     let number = json::number_text(raw).map(|text| Text(Cow::Borrowed(text)));
                     transaction_id = number.or_else(|| serde_json::from_str(raw.get()).ok());
                 }

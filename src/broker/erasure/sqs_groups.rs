@@ -1,6 +1,6 @@
 //! Finds the partition of a message that was sent to a standard SQS queue with a `MessageGroupId`.
 //!
-//! Release 0.4.0 stored these messages in the default partition, so programs name that partition to remove them.
+//! A request to remove such a message may name the default partition instead of its group.
 
 use super::message::{READ_BYTES_MAX, damaged};
 use super::placeholders::Wanted;

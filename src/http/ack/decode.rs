@@ -310,7 +310,7 @@ impl<'a> DeserializeSeed<'a> for Reason {
     }
 }
 
-/// Reads an offset. Any other value counts as absent, because releases up to 0.6.0 ignored the field.
+/// Reads an offset. Any other value counts as absent, because Queen MQ's protocol ignores the field.
 pub fn offset(raw: &RawValue) -> Option<Offset> {
     input::whole(raw.get()).filter(|offset| (0..OFFSET_LIMIT).contains(offset)).map(Offset)
 }

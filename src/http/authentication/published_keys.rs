@@ -56,7 +56,7 @@ struct PublishedKey {
 
 impl PublishedKey {
     /// Whether this key may verify a token signed with `algorithm`. The hash size is ignored: an RS256 key also
-    /// verifies RS384 and RS512, as in older versions.
+    /// verifies RS384 and RS512.
     fn verifies(&self, algorithm: Algorithm) -> bool {
         let is_pss = |algorithm| matches!(algorithm, Algorithm::PS256 | Algorithm::PS384 | Algorithm::PS512);
         self.family == Family::of(algorithm) && self.algorithm.is_none_or(|own| is_pss(own) == is_pss(algorithm))
