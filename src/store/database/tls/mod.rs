@@ -85,6 +85,10 @@ impl TlsPolicy {
         let expects_tls = expects_tls(parameters, mode);
         let policy = TlsPolicy { mode, expects_tls, applies_to_sockets: are_variables_set, client };
         let uses_tcp = hosts.iter().any(|host| matches!(host.address(), Address::Tcp(_)));
+        // libpq would skip the verification, so a mistyped path would accept any server.
+        if uses_tcp && matches!(&policy.client.authorities, Some(Authorities::Only(pem)) if !pem.exists()) {
+            return Err(parameters.error("sslrootcert", "names a file that does not exist"));
+        }
         if mode >= Mode::Require && uses_tcp {
             policy.client.context()?;
         }
@@ -214,12 +218,8 @@ fn authorities(parameters: &Parameters, mode: Mode, variable: Option<String>, re
     match named {
         Some("system") => Some(Authorities::System),
         Some(named) if parameters.source == Source::Generated => Some(Authorities::PublicAnd(Pem::new(named))),
-        // As in libpq, a root certificate is used in every mode if its file exists.
-        Some(named) if must_verify || Pem::new(named).exists() => Some(Authorities::Only(Pem::new(named))),
-        Some(_) => {
-            parameters.ignore("sslrootcert", "names a file that does not exist, so the certificate is NOT VERIFIED");
-            None
-        }
+        // A root certificate is used in every mode.
+        Some(named) => Some(Authorities::Only(Pem::new(named))),
         None => match home_file(".postgresql/root.crt").filter(|file| reads_home && file.exists()) {
             Some(file) => Some(Authorities::Only(file)),
             None => must_verify.then_some(Authorities::Public),
