@@ -111,7 +111,7 @@ impl Name {
 }
 
 fn schedule(timer: &Value) -> String {
-    Repeat::parse(&timer["repeat"].to_string()).map_or_else(|| "once".to_owned(), |repeat| repeat.to_string())
+    Repeat::describe(timer["repeat"].is_object().then(|| timer["repeat"].to_string()).as_deref())
 }
 
 impl Timers {

@@ -61,6 +61,13 @@ impl Repeat {
         serde_json::from_str(text).ok()
     }
 
+    /// Describes the stored JSON form for a listing. `None` is a timer that does not repeat.
+    pub fn describe(stored: Option<&str>) -> String {
+        let Some(text) = stored else { return "once".to_owned() };
+        let readable = Repeat::parse(text).filter(|repeat| repeat.syntax_error().is_none());
+        readable.map_or_else(|| "unreadable".to_owned(), |repeat| repeat.to_string())
+    }
+
     /// Returns the fixed interval, or `None` for a cron schedule.
     pub fn interval(&self) -> Option<TimeDelta> {
         self.every_seconds.map(|seconds| TimeDelta::seconds(seconds.into()))
@@ -251,6 +258,12 @@ mod tests {
         for cron in ["@midnight", "0 0 LW * *", "*,5 * * * *", "0 0 * * 1-5L", "/5 * * * *", "0 0 15WEEKS * *"] {
             assert!(repeat(&format!(r#"{{"cron":"{cron}"}}"#)).validation_error().is_some(), "{cron}");
         }
+    }
+
+    #[test]
+    fn a_listing_names_an_unreadable_schedule() {
+        let stored = [None, Some(r#"{"everySeconds":5}"#), Some(r#"{"rule":1}"#), Some(r#"{"cron":"x"}"#)];
+        assert_eq!(stored.map(Repeat::describe), ["once", "every 5 s", "unreadable", "unreadable"]);
     }
 
     #[test]

@@ -58,7 +58,7 @@ async fn one_that_makes_up_for_months_lets_others_have_their_turn() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreadable_schedule_keeps_its_timer_until_it_is_scheduled_again() {
     let broker = TestBroker::start().await;
-    let keys = ["syntax", "zone", "field"];
+    let keys = ["syntax", "zone", "empty"];
     let yearly = keys.map(|key| {
         let mut timer = schedule(key, 600_000);
         timer["repeat"] = json!({ "cron": "0 0 1 1 *" });
@@ -68,7 +68,7 @@ async fn an_unreadable_schedule_keeps_its_timer_until_it_is_scheduled_again() {
     // Any other failure would be the last one after so many attempts.
     let damage = r#"UPDATE queen.timers SET attempts = 9, fire_at = now(), deliver_at = now(), repeat = CASE key
         WHEN 'syntax' THEN '{"cron":"0 0 1 1 never"}' WHEN 'zone' THEN '{"cron":"0 0 1 1 *","timeZone":"Gone/Away"}'
-        ELSE '{"rule":"FREQ=YEARLY"}' END"#;
+        ELSE '{"missed":"all"}' END"#;
     broker.db.execute(damage).await;
     for key in keys {
         eventually(PATIENCE, async || peek(&broker, key).await["attempts"] != 9).await;

@@ -55,8 +55,7 @@ fn name_in(query: &Query) -> ApiResult<TimerName> {
 }
 
 fn repeat(timer: &TimerRow) -> String {
-    let repeat = timer.message.repeat.as_deref().and_then(Repeat::parse);
-    repeat.map_or_else(|| "once".to_owned(), |repeat| repeat.to_string())
+    Repeat::describe(timer.message.repeat.as_deref())
 }
 
 fn pauses(state: &AppState) -> Html {
