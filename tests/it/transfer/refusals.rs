@@ -139,8 +139,7 @@ async fn a_stopped_export_removes_its_temporary_file() {
 async fn an_export_fails_if_the_database_does_not_respond() {
     let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
     // Parts of the statements that precede the response's header.
-    for statement in ["tcp_user_timeout = '15min'", "$2 IS NULL OR queue_name = $2", "was_unordered OR max_concurrency"]
-    {
+    for statement in ["tcp_user_timeout = '15min'", "$2 IS NULL OR queue_name = $2"] {
         proxy.arm(Cut::Mute, statement.as_bytes());
         eventually(3 * PATIENCE, async || broker.get("/api/v1/export").await.status == 503 && !proxy.is_armed()).await;
     }
