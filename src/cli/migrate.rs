@@ -52,7 +52,8 @@ impl Migrate {
             out.line(format!(
                 "The old unique indexes of {} remain, because a view, foreign key or publication column list depended on them. This is \
                  safe, but slows down writes during long transactions. To replace them, drop that object, run \
-                 DELETE FROM queen.migrations WHERE version = 156, and run this command again.",
+                 DELETE FROM queen.migrations WHERE version = 156, and run this command again. That blocks each of these tables \
+                 while its indexes are built.",
                 kept.join(", ")
             ))
         })

@@ -45,8 +45,23 @@ pub(super) const WITHOUT_EFFECT: &[&str] = &[
     "REGENT_URL",
 ];
 
-/// Prefixes of obsolete variables, which only older broker versions used.
-pub(super) const REMOVED: &[&str] = &["QUEEN_SEG_", "QUEEN_VEGAS_"];
+/// Prefixes of obsolete variables. As unknown ones, they would be taken for typos of other settings.
+pub(super) const REMOVED: &[&str] = &[
+    "QUEEN_SEG_",
+    "QUEEN_VEGAS_",
+    "REGENT_KV_POOL_SIZE",
+    "REGENT_KV_QUOTA_",
+    "REGENT_KV_USAGE_EVERY_MS",
+    "REGENT_POP_AUTOPILOT_DWELL_POPS",
+    "REGENT_POP_REST_AFTER_MS",
+    "REGENT_PUSH_FUSION_QUEUE_MAX",
+    "REGENT_RETENTION_DUE_MAX",
+    "REGENT_TIMERS_BACKOFF_",
+    "REGENT_TIMERS_FIRE_BYTES_MAX",
+    "REGENT_TIMERS_PAUSE_MIN_MS",
+    "REGENT_TIMERS_TRANSIENT_BACKOFF_MS",
+    "REGENT_TRANSACTION_BUNDLES_MAX",
+];
 
 /// An environment variable with one of these prefixes is reported as unknown if it matches no setting.
 pub(super) const OURS: &[&str] = &["JWT_", "QUEEN_", "REGENT_"];
