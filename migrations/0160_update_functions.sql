@@ -17,7 +17,12 @@ DROP FUNCTION queen.list_age, queen.spend_allowance, queen.refuse_options, queen
 DELETE FROM queen.loop_leases WHERE name = 'retention';
 
 -- A database from release 0.1 has kept this name since its migration history moved to queen.migrations.
-ALTER INDEX IF EXISTS queen._sqlx_migrations_pkey RENAME TO migrations_pkey;
+-- IF EXISTS would log a notice for every other database.
+DO $$ BEGIN
+    IF to_regclass('queen._sqlx_migrations_pkey') IS NOT NULL THEN
+        ALTER INDEX queen._sqlx_migrations_pkey RENAME TO migrations_pkey;
+    END IF;
+END $$;
 
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
