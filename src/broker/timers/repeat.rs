@@ -260,6 +260,14 @@ mod tests {
         }
     }
 
+    /// An import must accept a timer whose last message is overdue.
+    #[test]
+    fn a_schedule_that_has_ended_is_readable_but_cannot_be_set() {
+        let ended = r#"{"cron":"0 0 0 1 1 * 2020"}"#;
+        assert_eq!(Repeat::stored_error(ended), None);
+        assert!(repeat(ended).validation_error().is_some());
+    }
+
     #[test]
     fn a_listing_names_an_unreadable_schedule() {
         let stored = [None, Some(r#"{"everySeconds":5}"#), Some(r#"{"rule":1}"#), Some(r#"{"cron":"x"}"#)];
