@@ -85,6 +85,7 @@ async fn a_watched_queue_has_series_and_no_other_queue_has() {
             (of("regent_group_lag_messages", ",group=\"g\""), Some(3.0)),
             (of("regent_queue_leased_messages", ""), Some(1.0)),
             (of("queen_dlq_depth_by_queue", ""), Some(1.0)),
+            (of("regent_queue_problems", ",kind=\"dead_letters\",severity=\"warning\""), Some(1.0)),
         ],
     )
     .await;
