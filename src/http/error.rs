@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 
 use crate::broker::error::{BrokerError, DISK_SPACE, Fence, MAX_STORED_BYTES};
+use crate::http::names::UnknownName;
 use crate::http::schema::Schema;
 use crate::http::schema::models::{Described, models, reply};
 
@@ -54,6 +55,12 @@ impl ApiError {
 impl From<BrokerError> for ApiError {
     fn from(error: BrokerError) -> ApiError {
         ApiError::Broker(error)
+    }
+}
+
+impl From<UnknownName> for ApiError {
+    fn from(error: UnknownName) -> ApiError {
+        ApiError::BadRequest(error.to_string())
     }
 }
 

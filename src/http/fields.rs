@@ -20,6 +20,8 @@ macro_rules! fields {
         #[derive(Default)]
         struct $name<'a> {
             $($field: $crate::http::fields::Field<'a>,)+
+            /// Whether the object has other keys.
+            has_unknown: bool,
         }
 
         impl<'a> $crate::http::fields::Object<'a> for $name<'a> {
@@ -28,7 +30,10 @@ macro_rules! fields {
             fn field(&mut self, key: &str) -> Option<&mut $crate::http::fields::Field<'a>> {
                 match key {
                     $($key => Some(&mut self.$field),)+
-                    _ => None,
+                    _ => {
+                        self.has_unknown = true;
+                        None
+                    }
                 }
             }
         }

@@ -71,7 +71,7 @@ pub fn unexpected_string<E: Error>(expected: &dyn Expected) -> E {
     E::invalid_type(Unexpected::Other("string"), expected)
 }
 
-/// Fails if an object in a request that can delete data sets `dryRun` or `before` (`request/safeguards.rs`).
+/// Fails if a lenient part of a request that can delete data sets `dryRun` or `before`.
 pub fn refuse_safeguards(dry_run: Option<&RawValue>, before: Option<&RawValue>) -> Result<(), String> {
     let field = match (dry_run.map(RawValue::get), before.map(RawValue::get)) {
         (None | Some("false" | "null"), None | Some("null")) => return Ok(()),
@@ -87,15 +87,9 @@ pub fn operations(body: &[u8]) -> serde_json::Result<Vec<&RawValue>> {
     struct Call<'a> {
         #[serde(borrow)]
         operations: Elements<&'a RawValue>,
-        #[serde(borrow, rename = "dryRun")]
-        dry_run: Option<&'a RawValue>,
-        #[serde(borrow)]
-        before: Option<&'a RawValue>,
     }
     if body.trim_ascii_start().starts_with(b"{") {
-        let call: Call<'_> = serde_json::from_slice(body)?;
-        refuse_safeguards(call.dry_run, call.before).map_err(<serde_json::Error as serde::de::Error>::custom)?;
-        Ok(call.operations.0)
+        serde_json::from_slice::<Call<'_>>(body).map(|call| call.operations.0)
     } else {
         serde_json::from_slice::<Elements<&RawValue>>(body).map(|elements| elements.0)
     }

@@ -7,6 +7,7 @@
 //! | `json` | Writing JSON by hand, and limits for reading it |
 //! | `fields` | Reading the fields of a JSON object in a request body |
 //! | `schema` | Descriptions of JSON bodies for the OpenAPI document |
+//! | `names` | Refusing the names in a request that must not be ignored |
 //! | `error` | Error responses |
 //! | `paths` | Finding the path template of a request |
 //! | `access` | The role and scope that a route requires |
@@ -43,6 +44,7 @@ pub mod json;
 pub mod kv;
 pub mod lease;
 mod middleware;
+pub mod names;
 pub mod openapi;
 mod paths;
 pub mod pop;

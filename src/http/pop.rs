@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::error::{ApiError, ApiResult, custom_error};
 use super::json;
+use super::names::{POP, Place, UnknownName};
 use super::state::AppState;
 use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
@@ -101,6 +102,7 @@ async fn begin(
     scope: Scope,
     query: Query,
 ) -> ApiResult {
+    check_names(&scope, &query)?;
     if let Some(refused) = refuse_conflation(&query)? {
         return Ok(refused);
     }
@@ -195,6 +197,16 @@ fn paused(conflation: Option<bool>) -> ApiResult {
         return Ok(Json(body).into_response());
     }
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// Refuses an unknown parameter whose loss would give the pop other messages, or another lease.
+fn check_names(scope: &Scope, query: &Query) -> Result<(), UnknownName> {
+    let mut unknown = query.names().filter(|name| POP_OPTIONS.iter().all(|option| option.name != *name));
+    unknown.try_for_each(|name| match (name, scope) {
+        ("queue", Scope::Labels(_)) => Err(Place::Query.refuse(name, Some("the path /api/v1/pop/queue/QUEUE"))),
+        ("partition", Scope::Partition(_, partition)) if query.text(name) == Some(partition) => Ok(()),
+        _ => POP.check(name),
+    })
 }
 
 /// Returns a 400 if conflation is requested without a consumer group or together with `autoAck`.

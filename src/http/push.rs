@@ -6,6 +6,7 @@ mod delayed;
 use std::borrow::Cow;
 use std::fmt;
 
+use axum::extract::RawQuery;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -14,6 +15,7 @@ use serde_json::value::RawValue;
 use super::error::{ApiError, ApiResult};
 use super::fields::Field;
 use super::json;
+use super::names::{MESSAGE, Place, UnreadFields, check_beside_messages};
 use super::state::AppState;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::limits::Charge;
@@ -106,7 +108,10 @@ impl<'de: 'a, 'a> Deserialize<'de> for Body<'a> {
                 while let Some(Text(key)) = map.next_key()? {
                     match key.as_ref() {
                         "items" => items = Some(map.next_value::<json::Elements<_>>()?.0),
-                        _ => map.next_value::<IgnoredAny>().map(|_| ())?,
+                        other if is_given(&mut map)? => {
+                            check_beside_messages(other, Place::Body).map_err(de::Error::custom)?
+                        }
+                        _ => {}
                     }
                 }
                 Ok(Body { items: items.ok_or_else(|| de::Error::missing_field("items"))? })
@@ -130,7 +135,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Item<'de>, A::Error> {
                 let (mut queue, mut partition, mut transaction_id, mut payload) = (None, None, None, None);
                 let (mut headers, mut snake_case_id) = (None, None::<&RawValue>);
-                let (mut delay_ms, mut deliver_at) = (None, None);
+                let (mut delay_ms, mut deliver_at, mut unread) = (None, None, UnreadFields::default());
                 while let Some(Text(key)) = map.next_key()? {
                     match key.as_ref() {
                         "queue" => queue = Some(map.next_value()?),
@@ -143,9 +148,11 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                         "headers" => {
                             headers = Headers::parse(map.next_value::<&RawValue>()?.get()).map_err(de::Error::custom)?
                         }
-                        _ => map.next_value::<IgnoredAny>().map(|_| ())?,
+                        other if is_given(&mut map)? => unread.note(&MESSAGE, other),
+                        _ => {}
                     }
                 }
+                unread.check(transaction_id.is_some() || snake_case_id.is_some()).map_err(de::Error::custom)?;
                 if let (None, Some(raw)) = (&transaction_id, snake_case_id) {
                     // A `transaction_id` of the wrong type is no error, because Queen MQ's protocol ignores it.
                     let number = json::number_text(raw).map(|text| Text(Cow::Borrowed(text)));
@@ -166,13 +173,22 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
     }
 }
 
+/// Skips a value, and returns whether it is anything but `null`.
+fn is_given<'de, A: MapAccess<'de>>(map: &mut A) -> Result<bool, A::Error> {
+    Ok(map.next_value::<Option<IgnoredAny>>()?.is_some())
+}
+
 /// Pushes the messages, and returns one result per item in request order.
 pub async fn push(
     state: AppState,
     caller: Caller,
     credential: Credential,
+    RawQuery(query): RawQuery,
     RequestBody { bytes, held, .. }: PushBody,
 ) -> ApiResult {
+    for (name, _) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
+        check_beside_messages(&name, Place::Query)?;
+    }
     let cost = |parsed: &Body<'_>| parsed.items.len() * ITEM_BYTES;
     let (parsed, held) = decode_within(&state.memory, (Purpose::Request, held), &bytes, Body::parse, cost).await??;
     let items = parsed.items()?;
@@ -270,6 +286,9 @@ fn fault_of(index: usize, item: &RawValue) -> Option<String> {
     }
     if let Some(Err(error)) = headers.map(|headers| Headers::parse(headers.get())) {
         return Some(format!("items[{index}].{error}"));
+    }
+    if let Err(error) = MESSAGE.check_object(item) {
+        return Some(format!("items[{index}]: {error}"));
     }
     payload.is_none().then(|| format!("items[{index}].payload is missing"))
 }

@@ -22,7 +22,7 @@ const ORDERS: [(&str, &str); 3] = [
     ),
     (
         "src/http",
-        "json fields schema error paths access authentication state routes request push ack lease pop kv timers streams transaction
+        "json fields schema names error paths access authentication state routes request push ack lease pop kv timers streams transaction
          sqs inspect admin server console openapi table middleware throttle router connection",
     ),
 ];

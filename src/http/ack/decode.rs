@@ -2,7 +2,7 @@
 //! escapes are borrowed from the body.
 //!
 //! The decoder is hand-written, because a derived one would accept arrays in place of objects. `null` counts as absent,
-//! and unknown keys are ignored. If a key is repeated, its last value is used. A value of the wrong type causes an
+//! and most unknown keys are ignored. If a key is repeated, its last value is used. A value of the wrong type causes an
 //! error that names the item and the field.
 
 use std::borrow::Cow;
@@ -16,6 +16,7 @@ use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::problems::unknown_statuses::Tally;
 use crate::http::json;
+use crate::http::names::{ACK, Place};
 use crate::ids::{Offset, QUEUE_MODE_GROUP, TransactionHash};
 use crate::input;
 
@@ -125,12 +126,15 @@ impl<'a> Fields<'a> {
             "started" => self.has_started = value(map, Flag, "started", at)?,
             "keepLease" => self.keeps_lease = value(map, Flag, "keepLease", at)? == Some(true),
             "transaction_id" => self.snake_case_id = json::lossy_string(map.next_value()?),
-            _ => {
-                map.next_value::<IgnoredAny>()?;
-            }
+            _ => skip(key, map)?,
         }
         Ok(())
     }
+}
+
+/// Skips the value of a key that an ack does not read.
+fn skip<'a, A: MapAccess<'a>>(key: &str, map: &mut A) -> Result<(), A::Error> {
+    map.next_value::<Option<IgnoredAny>>()?.map_or(Ok(()), |_| ACK.check(key).map_err(A::Error::custom))
 }
 
 fn value<'a, A: MapAccess<'a>, S: DeserializeSeed<'a>>(
@@ -208,9 +212,11 @@ impl<'a> Visitor<'a> for Batch {
                     map.next_value_seed(Any(Items(&mut request)))?;
                     found = true;
                 }
-                _ => {
-                    map.next_value::<IgnoredAny>()?;
+                // Ignoring one of these would complete the messages, or retry them early.
+                key @ ("status" | "delayMs") => {
+                    return Err(A::Error::custom(Place::Body.refuse(key, Some("it in each acknowledgment"))));
                 }
+                key => skip(key, &mut map)?,
             }
         }
         if keeps_lease {

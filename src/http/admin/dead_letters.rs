@@ -20,7 +20,6 @@ use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object};
 use crate::http::request::response_memory::reserved_json;
-use crate::http::request::safeguards;
 use crate::http::routes::parameters::{CONSUMER_GROUP, Kind, PAGING, Parameter, QUEUE, QUEUE_REQUIRED};
 use crate::http::routes::{ABSENT, ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, models, reply};
@@ -282,7 +281,6 @@ pub async fn retry(
     Path((partition, transaction)): Path<(String, String)>,
     body: CommandBody,
 ) -> ApiResult {
-    safeguards::check_body(&body)?;
     // Some clients send an arbitrary body, so parse it only if it mentions `onlyFailedGroup`. In that case invalid JSON
     // is an error, because ignoring the option would replay the message to all consumer groups.
     let has_field = body.windows(ONLY_FAILED_GROUP.len()).any(|window| window == ONLY_FAILED_GROUP.as_bytes());
@@ -303,7 +301,6 @@ pub async fn retry(
 }
 
 pub async fn replay(state: AppState, caller: Caller, Path(id): Path<String>, body: CommandBody) -> ApiResult {
-    safeguards::check_body(&body)?;
     let to = destination_of(&body)?;
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());

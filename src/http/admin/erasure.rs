@@ -84,8 +84,6 @@ async fn erase(state: &AppState, caller: Caller, queue: &str, extent: Extent<'_>
     check_name("queue", queue)?;
     check_name("partition", extent.partition().unwrap_or_default())?;
     check_name("transactionId", extent.transaction_id().unwrap_or_default())?;
-    // A filter that was ignored, or a misspelled dry run, would delete more than the caller meant.
-    query.allow_only("dryRun")?;
     let dry_run = query.boolean("dryRun")?.unwrap_or(query.given("dryRun"));
     let (broker, queue, is_message) = (state.broker()?, caller.queue(queue), extent.transaction_id().is_some());
     let erased = if dry_run {

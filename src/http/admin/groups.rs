@@ -13,7 +13,6 @@ use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object, time_of};
-use crate::http::request::safeguards;
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{ABSENT, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
@@ -30,6 +29,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[DELETE_METADATA]])
         .returns(GroupDeleted::SCHEMA),
     route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Change a group's subscription timestamp" => subscription)
+        .deletes()
         .audited()
         .body(SUBSCRIPTION_REQUEST)
         .returns(SubscriptionChanged::SCHEMA),
@@ -180,18 +180,11 @@ pub async fn seek_queue(
     Path((group, queue)): Path<(String, String)>,
     body: CommandBody,
 ) -> ApiResult {
-    safeguards::check_before(&body)?;
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     let no_destination = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
     let to = destination(&body)?.ok_or_else(no_destination)?;
-    let fields = object(&body)?;
-    let is_given = |name: &str| fields.get(name).is_some_and(|value| !value.is_null() && value.as_str() != Some(""));
-    if ["partition", "partitions", "partitionName", "partitionId"].into_iter().any(is_given) {
-        let why = "to seek in one partition, name it in the path instead of the body; nothing was changed";
-        return Err(ApiError::BadRequest(why.to_owned()));
-    }
-    if flag_of(&fields, "dryRun")? {
+    if flag_of(&object(&body)?, "dryRun")? {
         return preview(&state, caller, &group, &queue, None, to).await.map(nothing_done);
     }
     let Some(partitions) = state.broker()?.group_admin().seek(&group, caller.queue(&queue), None, to).await? else {
@@ -215,7 +208,6 @@ pub async fn seek_partition(
     Path((group, queue, partition)): Path<(String, String, String)>,
     body: CommandBody,
 ) -> ApiResult {
-    safeguards::check_before(&body)?;
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;

@@ -50,6 +50,7 @@ pub const ROUTES: &[Route] = &[
         .returns(DeadLetterJob::SCHEMA)
         .responses(&[ABSENT]),
     route!(post "/api/v1/dlq/jobs/{job}/cancel" ReadWrite Tenant "Cancel a bulk operation on dead letters after its current batch" => cancel)
+        .deletes()
         .audited()
         .returns(DeadLetterJob::SCHEMA)
         .responses(&[ABSENT]),

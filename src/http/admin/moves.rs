@@ -13,7 +13,6 @@ use crate::http::error::{ApiError, ApiResult, coded};
 use crate::http::json::with_whole_numbers;
 use crate::http::request::body::CommandBody;
 use crate::http::request::extract::check_name;
-use crate::http::request::safeguards;
 use crate::http::routes::{ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, models, reply};
 use crate::http::state::AppState;
@@ -141,7 +140,6 @@ pub async fn show(state: AppState, Path(tenant): Path<String>) -> ApiResult {
 }
 
 pub async fn change(state: AppState, Path(tenant): Path<String>, body: CommandBody) -> ApiResult {
-    safeguards::check_body(&body)?;
     let (tenant, broker) = (tenant_of(&tenant)?, state.broker()?);
     let request: MoveStep = serde_json::from_slice(&with_whole_numbers(&body)).map_err(ApiError::bad_body)?;
     if request.step == "import" && tenant != TenantId::DEFAULT && !broker.limits().has_tenants() {

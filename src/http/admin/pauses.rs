@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery};
+use axum::extract::Path;
 use axum::http::StatusCode;
 
 use crate::broker::ack::resolve::decision::AckDelay;
@@ -54,19 +54,7 @@ models! {
 
 type Names = (String, String, String);
 
-pub async fn pause(
-    state: AppState,
-    caller: Caller,
-    Path(names): Path<Names>,
-    RawQuery(query): RawQuery,
-    body: CommandBody,
-) -> ApiResult {
-    // A duration in the query, however it is spelled, would be ignored, and the partition paused for good.
-    if query.is_some_and(|query| !query.is_empty()) {
-        return Err(ApiError::BadRequest(
-            "a pause takes no query, and delayMs belongs in the body; nothing was changed".to_owned(),
-        ));
-    }
+pub async fn pause(state: AppState, caller: Caller, Path(names): Path<Names>, body: CommandBody) -> ApiResult {
     let duration = duration_of(&body)?;
     let response = switch(&state, caller, &names, PartitionSwitch::Pause(duration)).await?;
     // Workers send a timed pause for every throttled job, which would flood the audit trail.
@@ -77,12 +65,9 @@ pub async fn resume(state: AppState, caller: Caller, Path(names): Path<Names>) -
     switch(&state, caller, &names, PartitionSwitch::Resume).await
 }
 
-/// A misspelled or null duration is refused, because it would otherwise pause the partition for good.
+/// A null duration is refused, because it would otherwise pause the partition for good.
 fn duration_of(body: &[u8]) -> ApiResult<Option<Duration>> {
     let fields = object(body)?;
-    if let Some(name) = fields.keys().find(|name| *name != "delayMs") {
-        return Err(ApiError::BadRequest(format!("a pause takes only delayMs, not {name:?}; nothing was changed")));
-    }
     let Some(delay) = fields.get("delayMs") else { return Ok(None) };
     match whole(delay).and_then(|ms| u64::try_from(ms).ok()).filter(|ms| *ms <= u64::from(AckDelay::MS_MAX)) {
         Some(ms) => Ok(Some(Duration::from_millis(ms))),

@@ -40,6 +40,7 @@ pub const ROUTES: &[Route] = &[
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
     route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume)
+        .deletes()
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
@@ -49,6 +50,7 @@ pub const ROUTES: &[Route] = &[
         .returns(schemas::PAUSED)
         .responses(&[ABSENT, CONFLICT]),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a queue to one consumer group" => resume_group)
+        .deletes()
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),

@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use serde_json::value::RawValue;
 
+use super::schemas;
 use crate::broker::kv::number::Number;
 use crate::broker::kv::{Change, KeyName, KeyRange, LIFE_SECONDS_MAX, Operation, Write, check_namespace};
 use crate::config::KeysConfig;
 use crate::http::fields::{Field, NO_REPEATS, fields};
 use crate::http::json;
+use crate::http::names::{UnknownName, check_declared};
 use crate::input;
 
 /// The default number of keys per page.
@@ -30,6 +32,12 @@ impl Refused {
     /// Prefixes the detail with the position of the operation in its request.
     pub fn in_operation(self, nth: usize) -> Refused {
         Refused { detail: format!("operations[{nth}]: {}", self.detail), ..self }
+    }
+}
+
+impl From<UnknownName> for Refused {
+    fn from(error: UnknownName) -> Refused {
+        Refused { reason: BAD, detail: error.to_string() }
     }
 }
 
@@ -104,6 +112,9 @@ pub fn operations(elements: &[&RawValue], place: RequestKind, limits: &KeysConfi
         let operation = Fields::parse(element.get().as_bytes(), "an operation").and_then(|fields| {
             json::refuse_safeguards(fields.dry_run.0, fields.before.0).or_else(|detail| refused(BAD, detail))?;
             let operation = operation(&fields, place, keys_left, limits)?;
+            if is_delete(&operation) {
+                check_declared(element.get().as_bytes(), Some(schemas::DELETE))?;
+            }
             keys_left = keys_left.checked_sub(names(&operation).len()).ok_or_else(|| too_many_keys(place, limits))?;
             Ok(operation)
         });
@@ -116,6 +127,10 @@ pub fn operations(elements: &[&RawValue], place: RequestKind, limits: &KeysConfi
         }
     }
     Ok(operations)
+}
+
+pub fn is_delete(operation: &Operation) -> bool {
+    matches!(operation, Operation::Write(Write { change: Change::Delete { .. }, .. }))
 }
 
 fn names(operation: &Operation) -> &[KeyName] {

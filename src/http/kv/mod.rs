@@ -25,10 +25,10 @@ use crate::broker::transaction::{Refusal, StateOperations};
 use crate::config::KeysConfig;
 use crate::http::error::{ApiError, ApiResult, count, kind, retry_after, shortened};
 use crate::http::json;
+use crate::http::names::check_declared;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::response_memory::reserved_json;
-use crate::http::request::safeguards;
 use crate::http::routes::{ResponseSpec as RouteResponse, Route, route};
 use crate::http::schema::models::{Described, models, reply};
 use crate::http::state::AppState;
@@ -44,7 +44,7 @@ pub const LIMITED: &[RouteResponse] = &[RouteResponse::new("413", "A key, a valu
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/kv" ReadWrite Tenant "Read and write several keys atomically" => call)
-        .deletes()
+        .deletes_by_operation()
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESPONSE)
@@ -133,7 +133,6 @@ pub async fn delete(
     body: ApiResult<MessageBody>,
 ) -> StateResult {
     let body = body.map_err(api_error_response)?;
-    safeguards::check_body(&body).map_err(api_error_response)?;
     let operation = decode::path_operation("delete", &ns, &key, &body, &state.state_limits.keys);
     execute_one(&state, caller, operation, query, body.held).await
 }
@@ -189,6 +188,7 @@ pub fn working_bytes(state_ops: &StateOperations, limits: &KeysConfig) -> usize 
 }
 
 fn operations(body: &[u8], limits: &KeysConfig) -> Result<Vec<Operation>, Refused> {
+    check_declared(body, Some(schemas::REQUEST))?;
     let elements = json::operations(body);
     let elements = elements.map_err(|error| Refused { reason: decode::BAD, detail: error.to_string() })?;
     decode::operations(&elements, RequestKind::Call, limits)

@@ -89,7 +89,7 @@ const PUT: Schema = component(
     &[required("op", words(&["put", "putIfAbsent"]), ""), fields_of(NAME), fields_of(PUT_REQUEST)],
 );
 
-const DELETE: Schema = component(
+pub const DELETE: Schema = component(
     "KvDelete",
     "Deletes a key.",
     &[required("op", words(&["delete"]), ""), fields_of(NAME), fields_of(DELETE_REQUEST)],

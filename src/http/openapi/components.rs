@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::http::schema::{Field, Name, Schema};
+use crate::http::schema::{Name, Schema};
 
 /// The named schemas that a document refers to.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl Components {
 
     fn object(&mut self, schema: Schema) -> Value {
         let (mut properties, mut required) = (Map::new(), Vec::new());
-        for (name, field) in fields(schema) {
+        for (name, field) in schema.fields() {
             let mut property = self.convert(field.schema);
             if !field.about.is_empty() {
                 property["description"] = field.about.trim().into();
@@ -59,7 +59,7 @@ impl Components {
         let mut mapping = Map::new();
         for variant in variants {
             let reference = self.convert(*variant)["$ref"].take();
-            for (name, field) in fields(*variant) {
+            for (name, field) in variant.fields() {
                 if let (true, Schema::Words(words)) = (name == tag, field.schema) {
                     mapping.extend(words.iter().map(|word| ((*word).to_owned(), reference.clone())));
                 }
@@ -83,41 +83,6 @@ fn or_null(mut schema: Value) -> Value {
         schema = json!({"oneOf": [schema, {"type": "null"}]});
     }
     schema
-}
-
-/// Returns a field's JSON name, and the field as its `serde` attributes modify it (optional or flattened).
-fn resolved(mut field: Field) -> (String, Field) {
-    let mut name = field.name.trim_start_matches("r#").to_owned();
-    while let Some(at) = name.find('_').filter(|_| field.serde.0 == "camelCase") {
-        name.replace_range(at..at + 2, &name[at + 1..at + 2].to_uppercase());
-    }
-    for option in field.serde.1.split(',') {
-        let (key, value) = option.split_once('=').unwrap_or((option, ""));
-        match (key.trim(), field.schema) {
-            ("rename", _) => value.trim().trim_matches('"').clone_into(&mut name),
-            ("flatten", _) => field.is_flattened = true,
-            ("skip_serializing_if", Schema::Nullable(present)) => (field.is_required, field.schema) = (false, *present),
-            ("skip_serializing_if" | "default", _) => field.is_required = false,
-            _ => {}
-        }
-    }
-    (name, field)
-}
-
-/// Returns the fields of an object schema with their JSON names, including the fields of flattened structs.
-fn fields(object: Schema) -> Vec<(String, Field)> {
-    let Schema::Object(_, own) = object else { return Vec::new() };
-    let mut all = Vec::new();
-    for (name, field) in own.iter().copied().map(resolved) {
-        if !field.is_flattened {
-            all.push((name, field));
-            continue;
-        }
-        for (name, inner) in fields(field.schema) {
-            all.push((name, Field { is_required: field.is_required && inner.is_required, ..inner }));
-        }
-    }
-    all
 }
 
 #[cfg(test)]

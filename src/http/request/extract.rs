@@ -65,12 +65,8 @@ impl Query {
         self.get(key).is_some()
     }
 
-    /// Refuses every parameter other than `key`.
-    pub fn allow_only(&self, key: &str) -> ApiResult<()> {
-        let other = self.pairs.iter().filter_map(|(name, _)| self.decoded.get(name.clone())).find(|name| *name != key);
-        other.map_or(Ok(()), |name| {
-            Err(ApiError::BadRequest(format!("unknown parameter {name:?}; only {key} is allowed")))
-        })
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.pairs.iter().filter_map(|(name, _)| self.decoded.get(name.clone()))
     }
 
     /// Like [`Query::text`], but also validates the value with [`check_name`].

@@ -30,6 +30,14 @@ pub enum Method {
     Delete,
 }
 
+/// Whether a route is marked as one that can delete, skip or hold back data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deletion {
+    Unmarked,
+    ByRequest,
+    ByOperation,
+}
+
 /// One possible response of a route, as the OpenAPI document describes it.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseSpec {
@@ -88,8 +96,7 @@ pub struct Route {
     pub is_page: bool,
     /// Whether requests are always written to the audit trail. By default, only administrative changes are.
     pub asks_for_audit: bool,
-    /// Whether the route is marked with [`Route::deletes`].
-    pub is_marked_deleting: bool,
+    pub deletion: Deletion,
     /// How a request counts against its tenant's limits.
     pub charge: Charge,
     /// The module and name of the handler, for the test that compares the parameters it reads with the documented ones.
@@ -150,7 +157,12 @@ impl Route {
 
     /// Marks a route that can delete, skip or hold back data although its method is not `DELETE`.
     pub const fn deletes(self) -> Route {
-        Route { is_marked_deleting: true, ..self }
+        Route { deletion: Deletion::ByRequest, ..self }
+    }
+
+    /// Marks a route whose body lists operations, of which some delete. Its decoder must check the names in the body.
+    pub const fn deletes_by_operation(self) -> Route {
+        Route { deletion: Deletion::ByOperation, ..self }
     }
 
     /// Marks a tenant's route that treats the caller as an operator unless its token is bound to one tenant.
@@ -173,9 +185,11 @@ impl Route {
         self.asks_for_audit || self.method != Method::Get && (self.access == Access::Admin || is_action)
     }
 
-    /// Whether the route must not ignore `dryRun` or `before`. Every `DELETE` and every console action counts.
+    /// Whether the route must refuse the names that it does not declare. Every `DELETE` and every console action counts.
     pub fn can_delete(&self) -> bool {
-        self.is_marked_deleting || self.method == Method::Delete || self.is_page && self.method == Method::Post
+        self.deletion != Deletion::Unmarked
+            || self.method == Method::Delete
+            || self.is_page && self.method == Method::Post
     }
 
     /// Whether the route only reads stored data, so that a request can still be rejected after its handler has run.
@@ -208,7 +222,7 @@ macro_rules! route {
             is_routine: false,
             is_page: false,
             asks_for_audit: false,
-            is_marked_deleting: false,
+            deletion: $crate::http::routes::Deletion::Unmarked,
             charge: $crate::broker::limits::Charge::Request,
             handled_by: (module_path!(), stringify!($handler)),
             handler: $crate::http::routes::Handler(|request, state| {

@@ -116,3 +116,40 @@ impl Field {
         Field { serde: (case, attribute), ..self }
     }
 }
+
+impl Schema {
+    /// Returns the fields of an object schema with their JSON names, including the fields of flattened structs.
+    pub fn fields(self) -> Vec<(String, Field)> {
+        let Schema::Object(_, own) = self else { return Vec::new() };
+        let mut all = Vec::new();
+        for (name, field) in own.iter().copied().map(resolved) {
+            if !field.is_flattened {
+                all.push((name, field));
+                continue;
+            }
+            for (name, inner) in field.schema.fields() {
+                all.push((name, Field { is_required: field.is_required && inner.is_required, ..inner }));
+            }
+        }
+        all
+    }
+}
+
+/// Returns a field's JSON name, and the field as its `serde` attributes modify it (optional or flattened).
+fn resolved(mut field: Field) -> (String, Field) {
+    let mut name = field.name.trim_start_matches("r#").to_owned();
+    while let Some(at) = name.find('_').filter(|_| field.serde.0 == "camelCase") {
+        name.replace_range(at..at + 2, &name[at + 1..at + 2].to_uppercase());
+    }
+    for option in field.serde.1.split(',') {
+        let (key, value) = option.split_once('=').unwrap_or((option, ""));
+        match (key.trim(), field.schema) {
+            ("rename", _) => value.trim().trim_matches('"').clone_into(&mut name),
+            ("flatten", _) => field.is_flattened = true,
+            ("skip_serializing_if", Schema::Nullable(present)) => (field.is_required, field.schema) = (false, *present),
+            ("skip_serializing_if" | "default", _) => field.is_required = false,
+            _ => {}
+        }
+    }
+    (name, field)
+}

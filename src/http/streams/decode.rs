@@ -7,6 +7,7 @@ use std::fmt::Display;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::schemas;
 use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::messages::headers::Headers;
 use crate::broker::problems::unknown_statuses::Tally;
@@ -15,6 +16,7 @@ use crate::broker::streams::cycle::{CycleAck, CycleRefusal, StateValue};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::fields::{Field, NO_REPEATS, Text, fields};
 use crate::http::json::refuse_safeguards;
+use crate::http::names::{STREAM_OUTPUT, UnknownName, check_declared};
 use crate::http::request::extract::check_name;
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX, QUEUE_MODE_GROUP};
 
@@ -37,6 +39,12 @@ struct StateOperation<'a> {
     key: Option<Text<'a>>,
     #[serde(borrow, default)]
     value: Field<'a>,
+}
+
+impl StateOperation<'_> {
+    fn is_delete(&self) -> bool {
+        given(self.kind.as_ref()) == Some("delete")
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -165,9 +173,18 @@ pub fn object<'a, T: Deserialize<'a>>(raw: &'a RawValue, name: &dyn Display) -> 
     serde_json::from_str(raw.get()).map_err(|error| ApiError::BadRequest(format!("{name}: {error}")))
 }
 
-fn objects<'a, T: Deserialize<'a>>(field: Field<'a>, name: &str) -> ApiResult<Vec<T>> {
-    let elements = field.elements(name).map_err(ApiError::BadRequest)?;
-    elements.into_iter().enumerate().map(|(nth, element)| object(element, &format_args!("{name}[{nth}]"))).collect()
+fn objects<'a, T: Deserialize<'a>>(
+    field: Field<'a>,
+    name: &str,
+    check_names: impl Fn(&T, &RawValue) -> Result<(), UnknownName>,
+) -> ApiResult<Vec<T>> {
+    let decode = |(nth, element)| {
+        let at = format_args!("{name}[{nth}]");
+        let decoded = object(element, &at)?;
+        check_names(&decoded, element).map_err(|error| ApiError::BadRequest(format!("{at}: {error}")))?;
+        Ok(decoded)
+    };
+    field.elements(name).map_err(ApiError::BadRequest)?.into_iter().enumerate().map(decode).collect()
 }
 
 /// Reads a string and validates it as a name. An empty string counts as absent.
@@ -194,7 +211,8 @@ fn ack(raw: &RawValue, releases: bool) -> ApiResult<Ack<'_>> {
 }
 
 pub fn decode(body: &[u8]) -> ApiResult<Request<'_>> {
-    let body: Body<'_> = object(serde_json::from_slice(body).map_err(ApiError::bad_body)?, &"the body")?;
+    let whole: &RawValue = serde_json::from_slice(body).map_err(ApiError::bad_body)?;
+    let body: Body<'_> = object(whole, &"the body")?;
     refuse_safeguards(body.dry_run.0, body.before.0).map_err(ApiError::BadRequest)?;
     let required =
         |raw, field: &str| name(raw, field)?.ok_or_else(|| ApiError::BadRequest(format!("{field} is required")));
@@ -204,9 +222,14 @@ pub fn decode(body: &[u8]) -> ApiResult<Request<'_>> {
         partition: required(body.partition_id, "partition_id")?,
         group: name(body.consumer_group, "consumer_group")?.unwrap_or(Cow::Borrowed(QUEUE_MODE_GROUP)),
         ack: body.ack.non_null().map(|raw| ack(raw, releases)).transpose()?,
-        operations: objects(body.state_ops, "state_ops")?,
-        items: objects(body.push_items, "push_items")?,
+        operations: objects(body.state_ops, "state_ops", |operation: &StateOperation<'_>, raw| {
+            if operation.is_delete() { check_declared(raw.get().as_bytes(), Some(schemas::DELETE)) } else { Ok(()) }
+        })?,
+        items: objects(body.push_items, "push_items", |_, raw| STREAM_OUTPUT.check_object(raw))?,
     };
+    if body.has_unknown && request.operations.iter().any(StateOperation::is_delete) {
+        check_declared(whole.get().as_bytes(), Some(schemas::CYCLE_REQUEST))?;
+    }
     for (nth, item) in request.items.iter_mut().enumerate() {
         let Some(push) = item.push() else { continue };
         let id = push.transaction_id.unwrap_or_default();

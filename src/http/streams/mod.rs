@@ -20,7 +20,6 @@ use crate::http::json::json_bytes;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{check_name, object};
-use crate::http::request::safeguards;
 use crate::http::routes::{ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
 use crate::http::schema::{TRUE, words};
@@ -44,7 +43,7 @@ pub const ROUTES: &[Route] = &[
         .responses(&[NOT_OWNED])
         .errors(schemas::STATE_ERROR),
     route!(post "/streams/v1/cycle" ReadWrite Tenant "Commit the state changes, output and ack of a stream query atomically" => cycle)
-        .deletes()
+        .deletes_by_operation()
         .timed()
         .body(schemas::CYCLE_REQUEST)
         .returns(schemas::CYCLE_RESPONSE)
@@ -169,7 +168,6 @@ fn bad_request(body: Value) -> Response {
 }
 
 pub async fn register(state: AppState, caller: Caller, body: CommandBody) -> ApiResult {
-    safeguards::check_body(&body)?;
     let fields = Fields(object(&body)?);
     let (Some(name), Some(source_queue), Some(config_hash)) =
         (fields.name_in("name")?, fields.name_in("source_queue")?, fields.name_in("config_hash")?)

@@ -81,7 +81,7 @@ const UPSERT: Schema = component(
     &[required("type", words(&["upsert"]), ""), required("key", TEXT, ""), required("value", ANY, "Any JSON value")],
 );
 
-const DELETE: Schema = component(
+pub const DELETE: Schema = component(
     "StreamStateDelete",
     "Deletes a key.",
     &[required("type", words(&["delete"]), ""), required("key", TEXT, "")],

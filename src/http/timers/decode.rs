@@ -8,6 +8,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use super::schemas;
 use crate::broker::messages::headers::Headers;
 use crate::broker::timers::repeat::Repeat;
 use crate::broker::timers::{Operation, Replaces, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
@@ -15,6 +16,7 @@ use crate::config::TimersConfig;
 use crate::http::fields::{Field, fields};
 use crate::http::json;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
+use crate::http::names::{TIMER, check_declared};
 use crate::http::push::delay as push_delay;
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX};
 
@@ -52,9 +54,6 @@ fields! {
 }
 
 fn check_key(key: &str, _is_repeated: bool) -> Result<(), String> {
-    if key == "deliver_at" {
-        return Err("deliver_at must be spelled deliverAt".into());
-    }
     if key.starts_with('_') || NOT_INPUTS.contains(&key) {
         return Err(format!("{key} is set by the broker and must not be in the request"));
     }
@@ -70,7 +69,7 @@ fn text(field: Field<'_>, name: &str) -> Result<String, Refused> {
     }
 }
 
-fn bad(detail: String) -> Refused {
+pub(super) fn bad(detail: String) -> Refused {
     Refused { reason: BAD, detail }
 }
 
@@ -85,7 +84,13 @@ pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<O
         let fields: Result<Fields<'_>, _> = serde_json::from_str(element.get());
         let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| {
             json::refuse_safeguards(fields.dry_run.0, fields.before.0).map_err(bad)?;
-            operation(&fields, limits)
+            let operation = operation(&fields, limits);
+            let names = match operation {
+                Ok(Operation::Cancel { .. }) => check_declared(element.get().as_bytes(), Some(schemas::CANCEL)),
+                _ if fields.has_unknown => TIMER.check_object(element),
+                _ => Ok(()),
+            };
+            names.map_err(|error| bad(error.to_string())).and(operation)
         });
         unpacked += operation.as_ref().map_or(0, Operation::unpacked_bytes);
         if unpacked > UNPACKED_BYTES_MAX {

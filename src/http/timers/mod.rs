@@ -29,6 +29,7 @@ use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::http::kv::denial::denied;
 use crate::http::kv::schemas::STATE_ERROR;
 use crate::http::kv::{LIMITED, StateResult, broker_error_response, state_error_response, working_bytes};
+use crate::http::names::check_declared;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
@@ -54,7 +55,7 @@ const LISTING: &[Parameter] = &[
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/timers" WriteOnly Tenant "Schedule and cancel timers atomically" => call)
-        .deletes()
+        .deletes_by_operation()
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESULTS)
@@ -264,8 +265,9 @@ fn to_model(timer: &TimerRow, payload: Option<String>) -> Timer<'_> {
 }
 
 fn operations(body: &[u8], limits: &TimersConfig) -> Result<Vec<Operation>, Refused> {
+    check_declared(body, Some(schemas::REQUEST)).map_err(|error| decode::bad(error.to_string()))?;
     let elements = crate::http::json::operations(body);
-    let elements = elements.map_err(|error| Refused { reason: decode::BAD, detail: error.to_string() })?;
+    let elements = elements.map_err(|error| decode::bad(error.to_string()))?;
     decode::operations(&elements, limits)
 }
 

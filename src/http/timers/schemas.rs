@@ -64,7 +64,7 @@ const SCHEDULE: Schema = component(
     ],
 );
 
-const CANCEL: Schema = component(
+pub const CANCEL: Schema = component(
     "TimerCancel",
     "Cancels a timer.",
     &[

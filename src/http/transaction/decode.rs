@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use super::schemas;
 use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::ack::status::AckDelay;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
@@ -23,6 +24,7 @@ use crate::http::error::ApiError;
 use crate::http::fields::{Field, LAST_WINS, fields};
 use crate::http::json;
 use crate::http::kv::decode::{self as kv, Refused};
+use crate::http::names::{ACK, MESSAGE, Vocabulary, check_declared, check_object_beside_messages};
 use crate::http::push::delay::{self as push_delay, DelayError};
 use crate::http::request::extract::check_name;
 use crate::http::timers::decode as timers;
@@ -101,18 +103,29 @@ impl<'a> Request<'a> {
         self.acks.first().map_or(QUEUE_MODE_GROUP, |ack| &ack.group)
     }
 
-    fn operation(&mut self, at: usize, fields: &Fields<'a>, limits: &TimersConfig) -> Result<(), String> {
+    fn operation(&mut self, at: usize, operation: &'a RawValue, limits: &TimersConfig) -> Result<(), String> {
         let at = format_args!("operations[{at}]");
+        let fields = &Fields::of(operation).ok_or_else(|| format!("{at} must be an object"))?;
+        json::refuse_safeguards(fields.dry_run.0, fields.before.0)?;
         match fields.kind.json() {
-            Some("\"push\"") if fields.items.non_null().is_none() => self.push(fields, &at, limits),
+            Some("\"push\"") if fields.items.non_null().is_none() => {
+                fields.check_names(operation, &MESSAGE, &at)?;
+                self.push(fields, &at, limits)
+            }
             Some("\"push\"") => {
+                let options = [fields.partition, fields.delay_ms, fields.deliver_at, fields.headers];
+                if fields.has_unknown || options.into_iter().any(Field::is_present) {
+                    check_object_beside_messages(operation).map_err(|error| format!("{at}: {error}"))?;
+                }
                 for (nth, item) in elements(fields.items, &format_args!("{at}.items"))?.into_iter().enumerate() {
                     let at = format_args!("{at}.items[{nth}]");
-                    self.push(&Fields::of(item).ok_or_else(|| format!("{at} must be an object"))?, &at, limits)?;
+                    let fields = Fields::of(item).ok_or_else(|| format!("{at} must be an object"))?;
+                    fields.check_names(item, &MESSAGE, &at)?;
+                    self.push(&fields, &at, limits)?;
                 }
                 Ok(())
             }
-            Some("\"ack\"") => self.ack(fields, &at),
+            Some("\"ack\"") => fields.check_names(operation, &ACK, &at).and_then(|()| self.ack(fields, &at)),
             _ => Err(UNKNOWN_TYPE.to_owned()),
         }
     }
@@ -212,9 +225,7 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
     let mut request =
         Request { hints: claims.filter(|claim| *claim != PresentedLease::Absent).collect(), ..Request::default() };
     for (nth, operation) in operations.into_iter().enumerate() {
-        let fields = Fields::of(operation).ok_or_else(|| format!("operations[{nth}] must be an object"))?;
-        json::refuse_safeguards(fields.dry_run.0, fields.before.0)?;
-        request.operation(nth, &fields, &limits.timers)?;
+        request.operation(nth, operation, &limits.timers)?;
     }
     if fields.keep_lease.0.map_or(Ok(None), flag).map_err(|why| format!("keepLease {why}"))? == Some(true) {
         request.acks.iter_mut().for_each(|ack| ack.item.keeps_lease = true);
@@ -227,6 +238,10 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
             .map_err(|refused| describe("kv", refused))?,
         timers: timers::operations(&timed, &limits.timers).map_err(|refused| describe("timers", refused))?,
     };
+    let cancels = state_ops.timers.iter().any(|operation| matches!(operation, Operation::Cancel { .. }));
+    if cancels || state_ops.kv.iter().any(kv::is_delete) {
+        check_declared(body, Some(schemas::REQUEST)).map_err(|error| error.to_string())?;
+    }
     request.slots.extend((0..state_ops.kv.len()).map(Slot::Kv).chain((0..state_ops.timers.len()).map(Slot::Timer)));
     if !request.delayed.is_empty() {
         // Delayed pushes go last, because the response reports the positions of the other timer operations.
@@ -282,6 +297,14 @@ impl<'a> Fields<'a> {
     /// Returns `None` if the value is not an object.
     fn of(raw: &'a RawValue) -> Option<Fields<'a>> {
         serde_json::from_str(raw.get()).ok()
+    }
+
+    /// Checks the unknown keys of `object`, from which these fields were read.
+    fn check_names(&self, object: &RawValue, vocabulary: &Vocabulary, at: &dyn fmt::Display) -> Result<(), String> {
+        if !self.has_unknown {
+            return Ok(());
+        }
+        vocabulary.check_object(object).map_err(|error| format!("{at}: {error}"))
     }
 
     /// Returns the transaction id and its JSON key: `transactionId` if present, otherwise `transaction_id`.
