@@ -2,8 +2,9 @@
 //!
 //! Invariant: signals go only to a child that has not been reaped, so its process id cannot have been reused.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -181,9 +182,16 @@ impl Spawner {
     }
 }
 
+/// Opens the log for appending. Only its owner may read it, because PostgreSQL quotes failed statements with their payloads.
 fn open_log(path: &Path) -> Result<File, EmbeddedError> {
+    for log in [path, path.with_added_extension("1").as_path()] {
+        // The log may be a link to a device such as /dev/null, whose mode must not change.
+        if fs::metadata(log).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o077 != 0) {
+            fs::set_permissions(log, Permissions::from_mode(0o600)).attempt("change the permissions of", log)?;
+        }
+    }
     rotate_log(path)?;
-    OpenOptions::new().create(true).append(true).open(path).attempt("open", path)
+    OpenOptions::new().create(true).append(true).mode(0o600).open(path).attempt("open", path)
 }
 
 /// Rotates the log to `<name>.1` if it exceeds [`LOG_BYTES_MAX`]. The server keeps the file open, so it is copied and
@@ -192,9 +200,8 @@ pub(super) fn rotate_log(path: &Path) -> Result<(), EmbeddedError> {
     if fs::metadata(path).map(|found| found.len()).unwrap_or(0) <= LOG_BYTES_MAX {
         return Ok(());
     }
-    let mut old = path.as_os_str().to_owned();
-    old.push(".1");
-    fs::copy(path, &old).attempt("copy", path)?;
+    // The copy gets the mode of the log.
+    fs::copy(path, path.with_added_extension("1")).attempt("copy", path)?;
     OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(0)).attempt("truncate", path)
 }
 
