@@ -1,5 +1,5 @@
 # Runs the broker and PostgreSQL. Build the regent image first; see Containerfile.
-#   POSTGRES_PASSWORD=... docker compose -f packaging/compose.yaml up -d
+#   POSTGRES_PASSWORD=... REGENT_JWT_SECRET=... docker compose -f packaging/compose.yaml up -d
 name: regent
 services:
   regent:
@@ -9,11 +9,12 @@ services:
       REGENT_PG_USER: regent
       REGENT_PG_PASSWORD: ${POSTGRES_PASSWORD:?set a password for the database}
       REGENT_PG_DATABASE: regent
-      # A secret turns authentication on. Generate one with: openssl rand -hex 32
+      # Generate the secret with: openssl rand -hex 32
       # To get a token: docker compose exec regent regent token --role admin
       REGENT_JWT_SECRET: ${REGENT_JWT_SECRET:-}
-      REGENT_JWT_ENABLED: ${REGENT_JWT_SECRET:+true}
-    # Published on localhost only, because authentication is off without a secret.
+      # With REGENT_JWT_ENABLED=false, the broker needs no secret, and anyone who can reach it has full access.
+      REGENT_JWT_ENABLED: ${REGENT_JWT_ENABLED:-true}
+    # Published on localhost only, because the broker serves plain HTTP.
     ports: ["127.0.0.1:6632:6632"]
     # Holds the disk spool, which buffers pushes while the database is unavailable.
     volumes: ["spool:/var/lib/regent"]

@@ -1,6 +1,7 @@
 # Runs two brokers against an existing PostgreSQL. Create the secret first:
-#   kubectl create secret generic regent --from-literal=database-url='postgres://regent:PASSWORD@db/regent?sslmode=verify-full'
-# For authentication, add --from-literal=jwt-secret="$(openssl rand -hex 32)", and set REGENT_JWT_ENABLED to "true" below. To get a token:
+#   kubectl create secret generic regent --from-literal=database-url='postgres://regent:PASSWORD@db/regent?sslmode=verify-full' \
+#     --from-literal=jwt-secret="$(openssl rand -hex 32)"
+# To get a token:
 #   kubectl exec regent-0 -- regent token --role admin
 # An update replaces one pod at a time and waits until it is ready.
 apiVersion: apps/v1
@@ -44,6 +45,8 @@ spec:
               valueFrom: { secretKeyRef: { name: regent, key: database-url } }
             - name: REGENT_JWT_SECRET
               valueFrom: { secretKeyRef: { name: regent, key: jwt-secret, optional: true } }
+            # With "false", the broker needs no secret, and every pod that the network policy admits has full access.
+            - { name: REGENT_JWT_ENABLED, value: "true" }
             # Keep serving after SIGTERM until the readiness probe has failed and traffic has moved away.
             - { name: REGENT_STOP_DELAY_MS, value: "8000" }
             - { name: REGENT_LOG_JSON, value: "true" }
@@ -112,7 +115,7 @@ spec:
   selector:
     matchLabels: { app.kubernetes.io/name: regent }
 ---
-# Only clients and Prometheus may connect. Without authentication, both have full access.
+# Only clients and Prometheus may connect.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -61,6 +61,11 @@ pub enum StartError {
         #[source]
         source: std::io::Error,
     },
+    #[error(
+        "refusing to listen on {0} without authentication, because other machines would have full access. Set \
+         REGENT_JWT_SECRET or REGENT_TLS_CLIENT_CA, or set REGENT_JWT_ENABLED=false if only trusted clients can reach the port"
+    )]
+    Unprotected(SocketAddr),
     #[error("cannot set up TLS: {0}")]
     Tls(#[from] TlsError),
     /// Another metrics recorder is already installed in this process.
@@ -125,6 +130,8 @@ impl App {
     }
 
     async fn launch(config: Config, shutdown: Shutdown, sessions: Option<SessionSources>) -> Result<App, StartError> {
+        // This comes first, so that a broker that must not serve also migrates nothing.
+        let addresses = listening_addresses(&config).await?;
         let metrics = install_metrics()?;
         let pools = open_pools(&config, sessions)?;
         let supervisor = Supervisor::new(&shutdown);
@@ -157,14 +164,11 @@ impl App {
             guard.spawn_key_refresh(&supervisor);
         }
         let failure = boot.begin().await?;
-        let address = format!("{}:{}", config.http.host, config.http.port);
-        let bind = |source| StartError::Bind { address: address.clone(), source };
-        let listener = TcpListener::bind((config.http.host.as_str(), config.http.port)).await.map_err(bind)?;
+        let bind = |source| bind_error(&config, source);
+        let listener = TcpListener::bind(addresses.as_slice()).await.map_err(bind)?;
         let local = listener.local_addr().map_err(bind)?;
-        let authenticates = guard.as_ref().is_some_and(|guard| guard.authenticates())
-            || tls.as_ref().is_some_and(|tls| tls.authenticates());
         let is_encrypted = tls.is_some();
-        let is_open = !authenticates && !local.ip().to_canonical().is_loopback();
+        let is_open = is_open(&config, local);
         if is_open {
             tracing::warn!(address = %local, "NO AUTHENTICATION: {}", health::OPEN);
         }
@@ -253,6 +257,26 @@ impl App {
     }
 }
 
+/// Resolves `--host`. Fails if other machines could connect without authentication, unless that is explicitly off.
+async fn listening_addresses(config: &Config) -> Result<Vec<SocketAddr>, StartError> {
+    let found = tokio::net::lookup_host((config.http.host.as_str(), config.http.port)).await;
+    let addresses: Vec<SocketAddr> = found.map_err(|source| bind_error(config, source))?.collect();
+    match addresses.iter().copied().find(|address| is_open(config, *address)) {
+        Some(address) if !config.authentication.is_explicitly_off => Err(StartError::Unprotected(address)),
+        _ => Ok(addresses),
+    }
+}
+
+/// Whether other machines can use this address with neither a token nor a client certificate.
+fn is_open(config: &Config, address: SocketAddr) -> bool {
+    let authenticates = config.authentication.jwt_enabled || config.tls.client_authorities.is_some();
+    !authenticates && !address.ip().to_canonical().is_loopback()
+}
+
+fn bind_error(config: &Config, source: std::io::Error) -> StartError {
+    StartError::Bind { address: format!("{}:{}", config.http.host, config.http.port), source }
+}
+
 async fn migrated(pools: &Pools) -> Result<Store, StartError> {
     match pools.schema {
         SchemaStep::Apply => migrate::apply(&pools.main).await?,
@@ -311,11 +335,16 @@ fn open_pools(config: &Config, sessions: Option<SessionSources>) -> Result<Pools
 
 fn connector(postgres: &PostgresConfig) -> Result<Connector, StartError> {
     let url = postgres.database_url.as_ref().ok_or(StartError::NoDatabase)?;
-    let source = if postgres.is_url_generated { Source::Generated } else { Source::User };
+    let source = match (&postgres.embedded_dir, postgres.is_url_generated) {
+        (Some(_), _) => Source::Embedded,
+        (None, true) => Source::Generated,
+        (None, false) => Source::User,
+    };
     let tls = TlsSettings {
         required: postgres.pg_use_ssl,
         root_cert_pem: postgres.root_cert_pem(),
         accept_any: !postgres.pg_ssl_reject_unauthorized,
+        must_verify: postgres.is_verification_requested,
     };
     if tls.root_cert_pem.is_some() && tls.accept_any {
         tracing::warn!("REGENT_PG_SSL_REJECT_UNAUTHORIZED=false is ignored because REGENT_PG_SSL_ROOT_CERT is set");

@@ -28,7 +28,7 @@ impl Migrate {
         let (json, settings): (Vec<_>, Vec<_>) = self.settings.into_iter().partition(|arg| arg == "--json");
         out.is_json |= !json.is_empty();
         let line = std::iter::once(OsString::from("regent")).chain(settings);
-        let config = Config::from_parts(line, &Environment::of_process()).map_err(|error| match error {
+        let config = Config::for_migration(line, &Environment::of_process()).map_err(|error| match error {
             ConfigError::CommandLine(usage) => Failure::Usage(usage.to_string()),
             error => Failure::Usage(error.to_string()),
         })?;

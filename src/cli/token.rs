@@ -85,8 +85,10 @@ impl Token {
         if let Some(subject) = &self.subject {
             validate::name("--subject", subject)?;
         }
-        for (name, text) in [("sub", &self.subject), ("iss", &settings.jwt_issuer), ("aud", &settings.jwt_audience)] {
-            claims.extend(text.as_deref().map(|text| (name, text.into())));
+        for (name, text) in
+            [("sub", self.subject.as_deref()), ("iss", settings.jwt_issuer.as_deref()), ("aud", settings.audience())]
+        {
+            claims.extend(text.map(|text| (name, text.into())));
         }
         match (settings.jwt_tenant_claim.as_deref(), tenant, self.all_tenants) {
             (None, None, false) => {}

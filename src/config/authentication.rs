@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
+use axum::http::Uri;
 use clap::Args;
+use jsonwebtoken::DecodingKey;
 
 use super::secret::Secret;
 use super::{ConfigError, boolean};
@@ -19,27 +21,33 @@ const SECRET_BYTES_MIN: usize = 32;
 /// Path prefixes of the routes that read or change tenant data.
 const GUARDED: [&str; 4] = ["/api/", "/console/", "/internal/", "/streams/"];
 
-/// The lowest role that may see payloads and key values in the web console.
+/// The value of `--jwt-audience` that turns the check of the audience off.
+const ANY_AUDIENCE: &str = "any";
+
+/// The lowest role that may read application data. No higher role is possible, because `read-write` can pop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PayloadReaders {
     ReadOnly,
     ReadWrite,
-    Admin,
-    Nobody,
 }
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Authentication")]
 pub struct AuthenticationConfig {
-    /// Require a valid JSON Web Token (JWT) on requests, and check its role. Without authentication, anyone who can
-    /// reach the port has full access
-    #[arg(long, env = "JWT_ENABLED", value_name = "BOOL", default_value = "false",
+    /// Require a valid JSON Web Token (JWT) on requests, and check its role. With false, anyone who can reach the port
+    /// has full access. You must set this if a key comes from a variable without the prefix REGENT_, such as JWT_SECRET
+    /// [default: true if --jwt-secret, --jwt-public-key or --jwt-jwks-url is set]
+    #[arg(long, env = "JWT_ENABLED", value_name = "BOOL", default_value = "false", hide_default_value = true,
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub jwt_enabled: bool,
 
+    /// Whether the user has set `--jwt-enabled` to false, which allows other machines to connect without a token.
+    #[arg(skip)]
+    pub is_explicitly_off: bool,
+
     /// Signature algorithm that tokens must use: HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256,
     /// ES384, EdDSA, or "auto" for any of them. RS256 also accepts RS384 and RS512 [default: HS256, and the algorithms of
-    /// the keys at --jwt-jwks-url]
+    /// --jwt-public-key or the keys at --jwt-jwks-url]
     #[arg(long, env = "JWT_ALGORITHM", value_name = "NAME")]
     pub jwt_algorithm: Option<String>,
 
@@ -76,7 +84,8 @@ pub struct AuthenticationConfig {
     #[arg(long, env = "JWT_ISSUER", value_name = "TEXT")]
     pub jwt_issuer: Option<String>,
 
-    /// Accept only tokens whose audience (the aud claim) includes this value [default: any audience]
+    /// Accept only tokens whose audience (the aud claim) includes this value. It is required with --jwt-public-key or
+    /// --jwt-jwks-url. The value "any" turns the check off, for a provider that sends no audience
     #[arg(long, env = "JWT_AUDIENCE", value_name = "TEXT")]
     pub jwt_audience: Option<String>,
 
@@ -120,7 +129,7 @@ pub struct AuthenticationConfig {
     pub jwt_skip_paths: String,
 
     /// Name of the token claim that says which tenant the token belongs to. The claim holds a tenant UUID, or * for
-    /// access to all tenants and to broker administration. Requires --jwt-enabled and --tenancy-header
+    /// access to all tenants and to broker administration. Requires authentication and --tenancy-header
     #[arg(long, env = "REGENT_JWT_TENANT_CLAIM", value_name = "CLAIM")]
     pub jwt_tenant_claim: Option<String>,
 
@@ -136,10 +145,11 @@ pub struct AuthenticationConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub trusted_proxy: bool,
 
-    /// Lowest role that can see message payloads and key values in the web console when authentication is on. This does
-    /// not restrict the HTTP API
-    #[arg(long, env = "REGENT_CONSOLE_PAYLOADS", value_name = "ROLE", default_value = "read-write")]
-    pub console_payloads: PayloadReaders,
+    /// Lowest role that can read payloads, key values and other application data, in the web console and through the
+    /// HTTP API. No higher role is possible, because read-write can pop messages [default: read-only can read them through
+    /// the API, but the console shows them from read-write on]
+    #[arg(long, env = "REGENT_CONSOLE_PAYLOADS", value_name = "ROLE")]
+    pub console_payloads: Option<PayloadReaders>,
 
     /// Number of audit log entries to keep for each tenant. Older entries are deleted
     #[arg(long, env = "REGENT_AUDIT_ENTRIES_MAX", value_name = "N", default_value_t = 100_000)]
@@ -148,8 +158,20 @@ pub struct AuthenticationConfig {
 
 impl AuthenticationConfig {
     /// The public key as PEM text with real line breaks.
-    pub fn public_key_pem(&self) -> Option<String> {
+    fn public_key_pem(&self) -> Option<String> {
         self.jwt_public_key.as_ref().map(|pem| pem.replace("\\n", "\n"))
+    }
+
+    /// The public key, parsed as RSA, ECDSA and Ed25519. It is valid as at most one of them.
+    pub fn public_keys(&self) -> Option<[Option<DecodingKey>; 3]> {
+        let pem = self.public_key_pem()?;
+        let readers = [DecodingKey::from_rsa_pem, DecodingKey::from_ec_pem, DecodingKey::from_ed_pem];
+        Some(readers.map(|read| read(pem.as_bytes()).ok()))
+    }
+
+    /// The audience that tokens must have, or `None` if any is accepted.
+    pub fn audience(&self) -> Option<&str> {
+        self.jwt_audience.as_deref().filter(|audience| *audience != ANY_AUDIENCE)
     }
 
     /// The URL paths that need no token.
@@ -161,13 +183,7 @@ impl AuthenticationConfig {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let mut warn = |text: &str| warnings.push(text.to_owned());
-        let has_keys = self.jwt_secret.is_some() || self.jwt_public_key.is_some() || self.jwt_jwks_url.is_some();
         if !self.jwt_enabled {
-            if has_keys {
-                warn(
-                    "a JWT key is configured, but REGENT_JWT_ENABLED is off: anyone who can reach the port has full access",
-                );
-            }
             return warnings;
         }
         if self.jwt_secret.as_ref().is_some_and(|secret| secret.expose().len() < SECRET_BYTES_MIN) {
@@ -234,9 +250,20 @@ impl AuthenticationConfig {
                 "contains a PEM key. With a public key as the secret, everybody could sign tokens; use --jwt-public-key",
             );
         }
+        if self.jwt_secret.as_ref().is_some_and(|secret| secret.expose().trim().is_empty()) {
+            return refuse("jwt-secret", "empty", "generate a secret with: openssl rand -hex 32");
+        }
+        if self.public_keys().is_some_and(|keys| keys.iter().all(Option::is_none)) {
+            return refuse(
+                "jwt-public-key",
+                "...",
+                "must be an RSA, ECDSA or Ed25519 public key as PEM text, not a path",
+            );
+        }
         if let Some(url) = &self.jwt_jwks_url {
             let address = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
-            if address.is_none_or(|address| address.is_empty() || address.contains('@')) {
+            if address.is_none_or(|address| address.is_empty() || address.contains('@')) || url.parse::<Uri>().is_err()
+            {
                 return refuse("jwt-jwks-url", "...", "must be an http:// or https:// URL without a password");
             }
         }
@@ -254,6 +281,15 @@ impl AuthenticationConfig {
                 "jwt-algorithm",
                 name,
                 "this algorithm requires REGENT_JWT_PUBLIC_KEY or REGENT_JWT_JWKS_URL",
+            );
+        }
+        let uses_only_secret = self.jwt_algorithm.as_ref().is_some_and(|name| name.starts_with("HS"));
+        if has_public && !uses_only_secret && self.jwt_audience.is_none() {
+            return refuse(
+                "jwt-audience",
+                "not set",
+                "an identity provider signs the tokens of other services with the same keys. Set REGENT_JWT_AUDIENCE \
+                 to the aud claim of this broker's tokens, or to \"any\" if they have none",
             );
         }
         Ok(())

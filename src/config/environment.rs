@@ -43,7 +43,7 @@ impl Environment {
     }
 
     /// The names of the variables that are not empty.
-    fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|(_, value)| !value.trim().is_empty()).map(|(name, _)| name.as_str())
     }
 }
@@ -105,11 +105,15 @@ pub(super) const CRITICAL: &[&str] = &[
     "timers-attempts-max",
 ];
 
+/// For each setting that the user has given, by the name of its flag: the variable or flag that supplied the value.
+pub(super) type Origins = BTreeMap<String, String>;
+
 /// The command-line arguments derived from the environment, and the warnings about it.
 #[derive(Default)]
 pub(super) struct EnvironmentArguments {
     pub(super) arguments: Vec<OsString>,
     pub(super) warnings: Vec<String>,
+    pub(super) origins: Origins,
 }
 
 /// Returns a copy of the clap command that ignores environment variables, but still names them in its help. [`read`]
@@ -133,8 +137,12 @@ pub(super) fn read(
     is_typed: &dyn Fn(&Arg) -> bool,
 ) -> Result<EnvironmentArguments, ConfigError> {
     let mut read = EnvironmentArguments::default();
-    for arg in documented.get_arguments().filter(|arg| !is_typed(arg)) {
-        read.setting(arg, env)?;
+    for arg in documented.get_arguments() {
+        if is_typed(arg) {
+            read.origins.extend(arg.get_long().map(|flag| (flag.to_owned(), format!("--{flag}"))));
+        } else {
+            read.setting(arg, env)?;
+        }
     }
     let known: Vec<String> = documented.get_arguments().flat_map(names).collect();
     read.warnings.extend(unused::warnings(&known, env.names()));
@@ -191,6 +199,7 @@ impl EnvironmentArguments {
             _ => accepted,
         };
         self.arguments.push(format!("--{flag}={accepted}").into());
+        self.origins.insert(flag.to_owned(), name.to_owned());
         Ok(())
     }
 }

@@ -42,7 +42,7 @@ Examples:
   # Use an external database
   regent serve --database-url postgres://regent:secret@db:5432/regent
   # Accept connections from other machines, and require a token
-  REGENT_JWT_SECRET=... regent serve --host 0.0.0.0 --jwt-enabled";
+  REGENT_JWT_SECRET=... regent serve --host 0.0.0.0";
 
 /// The parser and help of `regent serve`.
 pub fn serve_command() -> Command {

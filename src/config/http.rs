@@ -9,7 +9,8 @@ use super::ConfigError;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
 pub struct HttpConfig {
-    /// IP address or host name to listen on, without a port. Use 0.0.0.0 to accept connections from other machines
+    /// IP address or host name to listen on, without a port. Use 0.0.0.0 to accept connections from other machines,
+    /// which requires tokens, client certificates or --jwt-enabled=false
     #[arg(long, env = "QUEEN_BIND_ADDR", value_name = "ADDRESS", default_value = "127.0.0.1")]
     pub host: String,
 

@@ -15,6 +15,7 @@ mod log;
 mod number;
 mod pop;
 mod postgres;
+mod protections;
 mod push;
 mod report;
 mod retention;
@@ -42,6 +43,7 @@ use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches, Parser};
 pub use authentication::{ALGORITHMS, AuthenticationConfig, PayloadReaders};
 pub use autopilot::{AutopilotConfig, PopAutopilot};
 pub use environment::Environment;
+use environment::Origins;
 pub use fusion::FusionConfig;
 pub use help::serve_command;
 pub use http::HttpConfig;
@@ -84,6 +86,19 @@ pub enum ConfigError {
         value: String,
         why: String,
     },
+    /// A key for tokens has a name that an application could also use.
+    #[error(
+        "{0} is set, but REGENT_JWT_ENABLED is not. Set REGENT_JWT_ENABLED=true to require tokens, or \
+         REGENT_JWT_ENABLED=false if {0} belongs to another program"
+    )]
+    AmbiguousKey(String),
+    #[error(
+        "{0} protects nothing without authentication. Set REGENT_JWT_SECRET, REGENT_JWT_PUBLIC_KEY or \
+         REGENT_JWT_JWKS_URL, or set REGENT_JWT_ENABLED=false to serve without tokens"
+    )]
+    NeedsAuthentication(String),
+    #[error("{name} is not a setting, so the protection that it asks for would be missing. {remedy}")]
+    UnknownProtection { name: String, remedy: String },
     /// The encryption key is malformed. The message never contains the key.
     #[error("{0}")]
     EncryptionKey(&'static str),
@@ -158,6 +173,29 @@ impl Config {
     where
         A: Into<OsString>,
     {
+        let (mut config, origins) = Self::parse_parts(args, env)?;
+        protections::resolve_switch(&mut config.authentication, &origins)?;
+        protections::refuse_unknown(&Self::command(), env, &origins, &config.authentication)?;
+        config.authentication.validate()?;
+        // With JWT on but no tenant claim, metrics need no token. Turn per-queue metrics off by default then, because
+        // they would reveal queue and group names.
+        let are_metrics_open = config.authentication.jwt_enabled && config.authentication.jwt_tenant_claim.is_none();
+        if are_metrics_open && !origins.contains_key("watched-queues-busiest") {
+            config.statistics.watched_queues_busiest = 0;
+        }
+        config.report.warnings.extend(config.authentication.warnings());
+        Ok(config)
+    }
+
+    /// Like [`Config::from_parts`], but without the rules for authentication, because a migration serves no requests.
+    pub fn for_migration(args: impl IntoIterator<Item = OsString>, env: &Environment) -> Result<Self, ConfigError> {
+        Ok(Self::parse_parts(args, env)?.0)
+    }
+
+    fn parse_parts<A>(args: impl IntoIterator<Item = A>, env: &Environment) -> Result<(Self, Origins), ConfigError>
+    where
+        A: Into<OsString>,
+    {
         let documented = Self::command();
         let mut command = serve_command();
         let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
@@ -184,19 +222,17 @@ impl Config {
         if matches.value_source("ack_fusion_shards") == Some(ValueSource::DefaultValue) {
             config.fusion.fit_default_shards(config.postgres.pool_size);
         }
-        // With JWT on but no tenant claim, metrics need no token. Turn per-queue metrics off by default then, because
-        // they would reveal queue and group names.
-        let are_metrics_open = config.authentication.jwt_enabled && config.authentication.jwt_tenant_claim.is_none();
-        if are_metrics_open && matches.value_source("watched_queues_busiest") == Some(ValueSource::DefaultValue) {
-            config.statistics.watched_queues_busiest = 0;
-        }
+        let postgres = &mut config.postgres;
+        let has_declined_tls = read.origins.contains_key("pg-use-ssl") && !postgres.pg_use_ssl;
+        postgres.is_verification_requested = read.origins.contains_key("pg-ssl-reject-unauthorized")
+            && postgres.pg_ssl_reject_unauthorized
+            && !has_declined_tls;
         config.traces.is_ratio_given = matches.value_source("traces_ratio") != Some(ValueSource::DefaultValue);
         config.resolve()?;
         config.validate()?;
-        let warnings =
-            read.warnings.into_iter().chain(config.fusion.warnings()).chain(config.authentication.warnings()).collect();
+        let warnings = read.warnings.into_iter().chain(config.fusion.warnings()).collect();
         config.report = BootReport::new(&documented, &matches, warnings);
-        Ok(config)
+        Ok((config, read.origins))
     }
 
     /// The default configuration with the database at `url` and any free loopback port, for tests.
@@ -218,6 +254,7 @@ impl Config {
         self.postgres.embedded_dir = Some(self.data_dir.join("postgres"));
         // The embedded server is reached over a private Unix socket, which does not use TLS.
         self.postgres.pg_use_ssl = false;
+        self.postgres.is_verification_requested = false;
         self.postgres.pg_ssl_root_cert = None;
         self.security.encryption_key.get_or_insert(key);
     }
@@ -262,7 +299,6 @@ impl Config {
         self.transaction.validate()?;
         self.streams.validate()?;
         self.limits.validate(self.http.body_bytes_max)?;
-        self.authentication.validate()?;
         self.sqs.validate()?;
         self.limits.validate_tenants(self.authentication.tenancy_header)?;
         self.retention.validate()?;

@@ -56,23 +56,27 @@ pub struct PostgresConfig {
     #[arg(long, env = "PG_DATABASE", value_name = "NAME")]
     pub pg_database: Option<String>,
 
-    /// Require TLS for connections to PostgreSQL. If --database-url has an sslmode of disable, require, verify-ca or
-    /// verify-full, that mode is used instead
+    /// Require TLS for connections to PostgreSQL. Otherwise the broker uses TLS if the server offers it. If
+    /// --database-url has an sslmode of require or verify-ca, that mode is used instead of verify-full
     #[arg(long, env = "PG_USE_SSL", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub pg_use_ssl: bool,
 
     /// Certificate authority to trust for PostgreSQL connections, in addition to the public ones. Give the PEM text
-    /// itself, not a path; "\n" is read as a line break. If you connect with --pg-host instead of --database-url, also
-    /// set --pg-use-ssl
+    /// itself, not a path; "\n" is read as a line break. Setting this also requires TLS
     #[arg(long, env = "PG_SSL_ROOT_CERT", value_name = "PEM")]
     pub pg_ssl_root_cert: Option<String>,
 
-    /// Verify the TLS certificate of the PostgreSQL server. With false, any certificate is accepted, so an attacker
-    /// could impersonate the server. Ignored if --pg-ssl-root-cert is set
+    /// Verify the TLS certificate of the PostgreSQL server. With false, --pg-use-ssl accepts any certificate, so an
+    /// attacker could impersonate the server. An explicit true also requires TLS, unless --pg-use-ssl is explicitly false.
+    /// Ignored if --pg-ssl-root-cert is set
     #[arg(long, env = "PG_SSL_REJECT_UNAUTHORIZED", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub pg_ssl_reject_unauthorized: bool,
+
+    /// Whether the user has set `--pg-ssl-reject-unauthorized` to true, without setting `--pg-use-ssl` to false.
+    #[arg(skip)]
+    pub is_verification_requested: bool,
 
     /// Directory with the initdb and postgres programs (version 15 or newer) for the embedded database [default: found
     /// automatically]
@@ -165,14 +169,8 @@ impl PostgresConfig {
             host if host.contains(':') && !host.starts_with('[') => format!("[{host}]"),
             host => host.to_owned(),
         };
-        // Never use `sslmode=prefer`, which could silently fall back to an unencrypted connection.
-        let sslmode = match (self.pg_use_ssl, &self.pg_ssl_root_cert, self.pg_ssl_reject_unauthorized) {
-            (false, _, _) => "disable",
-            (true, None, false) => "require",
-            (true, _, _) => "verify-full",
-        };
         self.database_url = Some(Secret::from(format!(
-            "postgres://{}:{}@{host}:{}/{}?sslmode={sslmode}",
+            "postgres://{}:{}@{host}:{}/{}",
             escape(self.pg_user.as_deref().unwrap_or("postgres")),
             escape(self.pg_password.as_ref().map_or("postgres", Secret::expose)),
             self.pg_port.unwrap_or(5432),

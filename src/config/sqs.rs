@@ -24,7 +24,7 @@ pub struct SqsConfig {
     #[arg(long, env = "REGENT_SQS_REGION", value_name = "NAME", default_value = "us-east-1")]
     pub sqs_region: String,
 
-    /// Secret of at least 32 bytes from which the keys of SQS clients are derived. With --jwt-enabled, SQS requests are
+    /// Secret of at least 32 bytes from which the keys of SQS clients are derived. With authentication, SQS requests are
     /// refused unless it is set. Give all brokers the same secret. Changing it revokes all keys
     #[arg(long, env = "REGENT_SQS_SECRET", value_name = "TEXT")]
     pub sqs_secret: Option<Secret>,

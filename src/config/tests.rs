@@ -169,15 +169,15 @@ fn the_database_is_the_url_or_made_of_its_parts_or_embedded() {
             ("PG_PASSWORD", "p/w:"),
             ("PG_DB", "q")
         ])),
-        "postgres://a%40b:p%2Fw%3A@db:5433/q?sslmode=disable"
+        "postgres://a%40b:p%2Fw%3A@db:5433/q"
     );
     assert_eq!(
         url(&env([("PG_USER", "queen"), ("PG_DATABASE", ""), ("PG_USE_SSL", "1")])),
-        "postgres://queen:postgres@localhost:5432/postgres?sslmode=verify-full"
+        "postgres://queen:postgres@localhost:5432/postgres"
     );
     assert_eq!(
         url(&env([("PG_HOST", "/run/pg"), ("PG_USE_SSL", "1"), ("PG_SSL_REJECT_UNAUTHORIZED", "0")])),
-        "postgres://postgres:postgres@%2Frun%2Fpg:5432/postgres?sslmode=require"
+        "postgres://postgres:postgres@%2Frun%2Fpg:5432/postgres"
     );
     assert!(url(&env([("PG_HOST", "::1")])).contains("@[::1]:5432/"));
     let refused = refusal([], [("DATABASE_URL", "mysql://root:hunter2@h/d")]);
@@ -303,7 +303,6 @@ fn strange_variables_are_named_once_and_others_left_alone() {
         ("QUEEN_VEGAS_ALPHA", "1"),
         ("QUEEN_MESH_PORT", "1"),
         ("FILE_BUFFER_MAX_BATCH", "7"),
-        ("JWT_ENABLE", "true"),
         ("JWT_SECRET", ""),
         ("QUEEN_ACK_FUSION_HOLD_MS", "3"),
         ("PATH", "/bin"),
@@ -313,7 +312,7 @@ fn strange_variables_are_named_once_and_others_left_alone() {
         [
             "ignoring obsolete variables: QUEEN_VEGAS_ALPHA",
             "ignoring variables that this broker does not need: FILE_BUFFER_MAX_BATCH, QUEEN_ACK_FUSION_HOLD_MS, QUEEN_MESH_PORT",
-            "ignoring unknown variables: JWT_ENABLE (did you mean JWT_ENABLED?), QUEEN_ACK_FUSON (did you mean QUEEN_ACK_FUSION?), REGENT_COLOUR"
+            "ignoring unknown variables: QUEEN_ACK_FUSON (did you mean QUEEN_ACK_FUSION?), REGENT_COLOUR"
         ]
     );
 }

@@ -114,7 +114,7 @@ fn meant<'k>(name: &str, known: &'k [String]) -> Option<&'k str> {
 
 /// Whether the environment variable `name` differs from the setting `meant` by one typo. Always false for libpq's
 /// variables, such as `PGPASSWORD`.
-fn is_typo_of(name: &str, meant: &str) -> bool {
+pub(super) fn is_typo_of(name: &str, meant: &str) -> bool {
     let is_of_libpq = name.starts_with("PG") && !name.starts_with("PG_");
     let may_be_close = meant.len() >= DISTINCTIVE_BYTES_MIN && meant.len().abs_diff(name.chars().count()) <= 1;
     may_be_close && !is_of_libpq && strsim::osa_distance(&name.to_ascii_uppercase(), meant) <= 1

@@ -77,7 +77,7 @@ ASSUMPTIONS = {
         after=f'{ORDER_HAS_ARRIVED}; grep "$TENANT cell-b" tenants.map',
     ),
     # tests/sqs/run repeats this page with authentication.
-    "docs/guides/sqs.md": Assumptions(flags=("--sqs-secret", SECRET)),
+    "docs/guides/sqs.md": Assumptions(flags=("--jwt-enabled=false", "--sqs-secret", SECRET)),
     "docs/operate/tenants.md": Assumptions(flags=TENANCY, before=f"TENANT={TENANT} REGENT_TOKEN=unchecked"),
     "docs/operate/tokens.md": Assumptions(flags=("--jwt-enabled", "--jwt-secret", SECRET), before=f"secret={SECRET}"),
 }

@@ -40,7 +40,8 @@ fn tokens_that_no_key_could_check_are_a_fault_of_the_configuration() {
     }
     let public_secret = refused([("JWT_SECRET", "-----BEGIN PUBLIC KEY-----"), none]);
     assert!(public_secret.contains("everybody could sign"), "{public_secret}");
-    assert!(env([ON, ("JWT_PUBLIC_KEY", "no PEM")]).authentication.jwt_enabled, "that is told per request");
+    assert!(refusal(["--jwt-secret", ""], []).contains("is empty"));
+    assert!(load(["--jwt-secret", LONG], []).unwrap().authentication.jwt_enabled, "a flag is never another program's");
     assert!(env([("JWT_ALGORITHM", "none")]).report.warnings.is_empty(), "nothing is checked while it is off");
 }
 
@@ -62,9 +63,8 @@ fn the_tenant_header_needs_a_trusted_proxy_or_a_claim() {
 #[test]
 fn suspicious_settings_cause_warnings() {
     let warnings = |config: Config| config.report.warnings.join("\n");
-    assert!(warnings(env([("JWT_SECRET", LONG)])).contains("anyone who can reach the port has full access"));
     assert!(warnings(env([ON, ("JWT_SECRET", "short")])).contains("can be guessed"));
-    assert!(warnings(env([ON, ("JWT_JWKS_URL", "http://keys.example/")])).contains("forge"));
+    assert!(warnings(env([ON, ("JWT_JWKS_URL", "http://keys.example/"), ("JWT_AUDIENCE", "any")])).contains("forge"));
     assert!(warnings(env([ON, ("JWT_SECRET", LONG), ("JWT_SKIP_PATHS", "/api/")])).contains("/api/"));
     assert_eq!(warnings(env([ON, ("JWT_SECRET", LONG)])), "");
 }

@@ -87,7 +87,7 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     ),
     (
         &["PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"],
-        "The PostgreSQL driver uses these standard variables for TLS options that `--database-url` leaves out.",
+        "These and libpq's other [security variables](../operate/connecting.md#tls) supply what `--database-url` leaves out. They also apply with `--pg-host`.",
     ),
     (
         &["PGSERVICEFILE", "PGSYSCONFDIR"],
@@ -187,7 +187,8 @@ fn the_configuration_reference_is_current() {
          So that an existing Queen MQ deployment starts unchanged, Regent accepts the Queen MQ variables that it does not need.\n\
          It logs a warning and ignores any variable that is not listed above and starts with one of these prefixes:\n\n{}.\n\n\
          To help you find typing mistakes, the broker also warns about unknown variables with these prefixes: {}.\n\
-         If a variable is close to the name of a setting, the warning suggests that name.\n",
+         If a variable is close to the name of a setting, the warning suggests that name. An unknown variable that asks for a\n\
+         protection, such as `REGENT_JWT_SECRET_FILE` or `REGENT_TLS_CRT`, stops the broker from starting.\n",
         code_list(ignored.copied().filter(|prefix| !prefix.starts_with("REGENT_"))),
         code_list(unused::OURS.iter().copied()),
     ));

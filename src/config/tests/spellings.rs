@@ -85,7 +85,7 @@ fn what_an_env_file_leaves_around_names_and_values_is_removed() {
         ("DB_POOL_SIZE ", " 30.0"),
         ("DATABASE_URL", "\"postgres://u@h/d\"\r"),
         ("REGENT_DATA_DIR", "'/no/such dir #1'"),
-        ("REGENT_CONSOLE_PAYLOADS", "Admin"),
+        ("DEFAULT_SUBSCRIPTION_MODE", "All"),
         ("PG_HOST", "\"\""),
     ]);
     assert_eq!((config.http.port, config.log.json, config.postgres.pool_size), (7000, true, 30));
@@ -108,12 +108,11 @@ fn a_password_or_an_existing_directory_keeps_its_odd_characters() {
 #[test]
 fn a_mistyped_name_gets_a_suggestion_and_variables_of_other_programs_do_not() {
     for (typed, meant) in [
-        ("REGENT_JWT_ENABELD", "REGENT_JWT_ENABLED"),
         ("REGENT_STMT_TIMEOUT_MS", "QUEEN_STMT_TIMEOUT_MS"),
         ("REGENT_STATEMENT_TIMEOUT", "REGENT_STATEMENT_TIMEOUT_MS"),
         ("REGNET_POOL_SIZE", "REGENT_POOL_SIZE"),
         ("DATABSE_URL", "DATABASE_URL"),
-        ("jwt_enabled", "JWT_ENABLED"),
+        ("db_pool_size", "DB_POOL_SIZE"),
     ] {
         let expected = format!("ignoring unknown variables: {typed} (did you mean {meant}?)");
         assert_eq!(env([(typed, "1")]).report.warnings, [expected]);

@@ -19,19 +19,10 @@ pub struct Keys {
 
 impl Keys {
     pub fn new(config: &AuthenticationConfig) -> Keys {
-        let configured = config.public_key_pem().map(|pem| {
-            let keys = [DecodingKey::from_rsa_pem, DecodingKey::from_ec_pem, DecodingKey::from_ed_pem].map(|read| read(pem.as_bytes()).ok());
-            if keys.iter().all(Option::is_none) {
-                tracing::error!(
-                    "JWT_PUBLIC_KEY is not an RSA, ECDSA or Ed25519 public key in PEM format, so it cannot verify any token"
-                );
-            }
-            keys
-        });
         Keys {
             // An empty secret yields no key.
             secret: config.jwt_secret.as_ref().and_then(|s| DecodingKey::from_secret(s.expose().as_bytes()).ok()),
-            configured,
+            configured: config.public_keys(),
             published: config.jwt_jwks_url.as_ref().and_then(|url| PublishedKeys::new(url, config)).map(Arc::new),
         }
     }

@@ -6,6 +6,7 @@
 
 mod family;
 mod keys;
+mod payload_routes;
 mod published_keys;
 pub mod refusal;
 mod role_claim;
@@ -96,7 +97,7 @@ pub struct Guard {
     skip_paths: Vec<String>,
     /// The access rules of all routes, by path template.
     rules: HashMap<&'static str, Vec<AccessRule>>,
-    payload_readers: PayloadReaders,
+    payload_readers: Option<PayloadReaders>,
     clock_skew: f64,
     /// The broker, which knows each tenant's rate limits. Empty until the database has been reached.
     broker: Arc<OnceLock<Broker>>,
@@ -126,8 +127,7 @@ impl Guard {
         let skip_paths: Vec<String> =
             config.skip_paths().filter(|path| !is_for_operators(path)).map(str::to_owned).collect();
         if config.jwt_enabled {
-            let default = if config.jwt_jwks_url.is_some() { "those of the keys" } else { "HS256" };
-            let algorithm = config.jwt_algorithm.as_deref().unwrap_or(default);
+            let algorithm = config.jwt_algorithm.as_deref().unwrap_or("those of the keys");
             tracing::info!(algorithm, ?skip_paths, "JWT auth ENABLED");
         }
         let mut by_path: HashMap<&'static str, Vec<AccessRule>> = HashMap::new();
@@ -164,7 +164,7 @@ impl Guard {
     /// If the token's key was not found, the caller can refetch the signing keys with [`Guard::read_keys`]
     /// and try again.
     pub fn admit(&self, request: &mut Request) -> Result<(), AdmissionError> {
-        let AccessRule { access, scope, is_page, charge, .. } = *self.rule(request);
+        let AccessRule { path, access, scope, is_page, charge, .. } = *self.rule(request);
         if access == Access::Public {
             return Ok(());
         }
@@ -177,7 +177,7 @@ impl Guard {
                     Some(text) => verifier.verify_text(text)?,
                     None => verifier.verify(authorization)?,
                 };
-                if !token.roles.allow(access) {
+                if !token.roles.allow(access) || self.withholds(path, token.roles) {
                     return Err(Refusal::Forbidden.into());
                 }
                 Some(token)
@@ -234,12 +234,15 @@ impl Guard {
 
     /// Whether the console shows payloads to a user with these roles.
     pub fn shows_payloads(&self, roles: Roles) -> bool {
-        match self.payload_readers {
-            PayloadReaders::ReadOnly => roles.allow(Access::ReadOnly),
-            PayloadReaders::ReadWrite => roles.allow(Access::ReadWrite),
-            PayloadReaders::Admin => roles.allow(Access::Admin),
-            PayloadReaders::Nobody => false,
-        }
+        let is_for_readers = self.payload_readers == Some(PayloadReaders::ReadOnly);
+        roles.allow(if is_for_readers { Access::ReadOnly } else { Access::ReadWrite })
+    }
+
+    /// Whether the API's route at `path` shows application data that `--console-payloads` keeps from these roles.
+    fn withholds(&self, path: &str, roles: Roles) -> bool {
+        self.payload_readers == Some(PayloadReaders::ReadWrite)
+            && !roles.allow(Access::ReadWrite)
+            && payload_routes::shows_application_data(path)
     }
 
     /// Whether a browser is requesting a console page, so that a rejection should be HTML instead of JSON.

@@ -31,7 +31,8 @@ struct Head {
 
 impl Signatures {
     pub fn new(config: &AuthenticationConfig) -> Signatures {
-        Signatures { accepted: accepted(config), keys: Keys::new(config) }
+        let keys = Keys::new(config);
+        Signatures { accepted: accepted(config, &keys), keys }
     }
 
     /// Verifies the signature of a token and returns its claims.
@@ -69,11 +70,13 @@ fn refusal_of(error: &ErrorKind, family: Family) -> Refusal {
 }
 
 /// Returns the signature algorithms that the configuration allows. A token that uses any other algorithm is rejected.
-fn accepted(config: &AuthenticationConfig) -> Vec<Algorithm> {
+fn accepted(config: &AuthenticationConfig, keys: &Keys) -> Vec<Algorithm> {
     use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512};
     let asymmetric = [RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA];
     match config.jwt_algorithm.as_deref() {
-        None if config.jwt_jwks_url.is_none() => vec![HS256],
+        None if config.jwt_public_key.is_some() || config.jwt_jwks_url.is_none() => {
+            asymmetric.into_iter().chain([HS256]).filter(|algorithm| keys.find(*algorithm, None).is_ok()).collect()
+        }
         None => asymmetric.into_iter().chain(config.jwt_secret.as_ref().map(|_| HS256)).collect(),
         Some("auto") => asymmetric.into_iter().chain([HS256, HS384, HS512]).collect(),
         Some("RS256") => vec![RS256, RS384, RS512],

@@ -86,7 +86,7 @@ impl Claims {
     pub fn new(config: &AuthenticationConfig) -> Claims {
         Claims {
             issuer: config.jwt_issuer.clone(),
-            audience: config.jwt_audience.clone(),
+            audience: config.audience().map(str::to_owned),
             skew: config.jwt_clock_skew as f64,
             role_claim: config.jwt_roles_claim.clone(),
             roles_claim: config.jwt_roles_array_claim.clone(),

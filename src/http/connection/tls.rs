@@ -88,11 +88,6 @@ impl Tls {
         acceptor.accept(stream).await
     }
 
-    /// Whether clients must present a certificate.
-    pub fn authenticates(&self) -> bool {
-        self.files.client_authorities.is_some()
-    }
-
     /// Loads the files if they have changed. A certificate may be written before its key, so a mismatch is retried at
     /// the next interval.
     async fn reload(&self) -> Result<(), TlsError> {

@@ -275,14 +275,14 @@ impl Servers {
         };
         let has_no_tls = |error: &Error| matches!(TlsError::of(error), Some(TlsError::NotOffered));
         // Unlike libpq, never fall back to plaintext after TLS has failed, or a damaged file would expose all traffic.
-        let may_differ = has_no_tls(&rejection) || first != Encryption::Tls && lacks_hba_entry(&rejection);
+        let may_differ = has_no_tls(&rejection) || lacks_hba_entry(&rejection);
         let Some(second) = second.filter(|_| may_differ) else { return Err(rejection) };
         match self.open(host, options, second).await {
             Ok(opened) => {
-                let is_surprise = second == Encryption::None && (first == Encryption::Tls || !has_no_tls(&rejection));
+                let is_surprise = second == Encryption::None && !has_no_tls(&rejection);
                 if is_surprise && !self.has_warned_of_plaintext.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
-                        "connections to PostgreSQL are NOT ENCRYPTED, because TLS failed and sslmode allows plaintext: {}",
+                        "connections to PostgreSQL are NOT ENCRYPTED, because the server accepts this user only without TLS: {}",
                         reason(&rejection)
                     );
                 }

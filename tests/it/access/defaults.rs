@@ -14,6 +14,7 @@ async fn a_broker_that_others_can_reach_without_a_token_says_so() {
         let broker = local
             .another_tuned(|config| {
                 config.http.host = "0.0.0.0".into();
+                config.authentication.is_explicitly_off = !asks;
                 if asks {
                     bind_tenants(config);
                 }

@@ -156,7 +156,8 @@ async fn padded_keys_verify_and_keys_for_encryption_do_not() {
     provider.published.lock().unwrap()["keys"] = json!(keys);
 
     let db = Database::migrated().await;
-    let broker = BrokerProcess::on_with(&db.url, &[("JWT_ENABLED", "true"), ("JWT_JWKS_URL", &provider.url)]).await;
+    let variables = [("REGENT_JWT_JWKS_URL", provider.url.as_str()), ("REGENT_JWT_AUDIENCE", "any")];
+    let broker = BrokerProcess::on_with(&db.url, &variables).await;
     let status = async |algorithm, key: &str| {
         let token = signed(algorithm, Some(key), &json!({ "role": "admin" }));
         with_token(&broker.client(), &token).get(LISTING).await.status
@@ -197,7 +198,8 @@ async fn a_provider_with_a_private_authority_is_trusted_once_that_is_configured(
     let https = Https::in_front_of(&provider.url).await;
     let token = signed(RS256, Some("rsa"), &json!({ "role": "admin" }));
     for (variable, expected) in [("UNRELATED", 503), ("REGENT_CA_FILE", 200), ("SSL_CERT_FILE", 200)] {
-        let variables = [("JWT_ENABLED", "true"), ("JWT_JWKS_URL", https.url.as_str()), (variable, https.ca_file())];
+        let variables =
+            [("REGENT_JWT_JWKS_URL", https.url.as_str()), ("REGENT_JWT_AUDIENCE", "any"), (variable, https.ca_file())];
         let broker = BrokerProcess::on_with(&db.url, &variables).await;
         assert_eq!(with_token(&broker.client(), &token).get(LISTING).await.status, expected, "{variable}");
         if expected == 503 {

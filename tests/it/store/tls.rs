@@ -58,7 +58,8 @@ async fn the_certificate_of_the_database_is_checked_as_configured() {
     assert_eq!(outcome(&server, [host, port, on, ("PG_SSL_ROOT_CERT", one_line.as_str())]).await, Ok(true));
     assert_eq!(outcome(&server, [("DATABASE_URL", url.as_str()), trust]).await, Ok(true));
     assert_eq!(outcome(&server, [host, port, on, ("PG_SSL_REJECT_UNAUTHORIZED", "false")]).await, Ok(true));
-    assert_eq!(outcome(&server, [host, port]).await, Ok(false), "without PG_USE_SSL it is plaintext");
+    assert_eq!(outcome(&server, [host, port]).await, Ok(true), "the server offers TLS");
+    assert_eq!(outcome(&server, [host, port, trust]).await, Ok(true));
 
     let wrong = ("PG_SSL_ROOT_CERT", other.pem.as_str());
     let refusals = [
@@ -67,6 +68,8 @@ async fn the_certificate_of_the_database_is_checked_as_configured() {
         outcome(&server, [("DATABASE_URL", url.as_str()), wrong]).await,
         outcome(&server, [("DATABASE_URL", format!("{url}?sslmode=require").as_str()), wrong]).await,
         outcome(&server, [host, port, on]).await,
+        outcome(&server, [host, port, wrong]).await,
+        outcome(&server, [host, port, ("PG_SSL_REJECT_UNAUTHORIZED", "true")]).await,
         outcome(&server, [("DATABASE_URL", url.as_str()), on]).await,
         outcome(&server, [("PG_HOST", "127.0.0.1"), port, on, trust]).await,
     ];

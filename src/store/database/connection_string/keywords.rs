@@ -6,16 +6,17 @@ pub(super) enum Support {
     /// The broker supports only the listed values of the parameter. It ignores any other value, and logs the given
     /// reason.
     Only(&'static [&'static str], &'static str),
-    /// A security parameter that the broker cannot enforce. For any value that is not listed, the broker logs a warning
-    /// with the given reason.
-    Unenforced(&'static [&'static str], &'static str),
+    /// A requirement that the broker cannot enforce. Any value that is not listed is an error with the given reason.
+    Refused(&'static [&'static str], &'static str),
 }
-use Support::{Full, Only, Unenforced};
+use Support::{Full, Only, Refused};
 
-const ANY_METHOD: &str = "the broker uses any password method that the server asks for, so use sslmode=verify-full";
-const NO_BINDING: &str = "the broker authenticates without channel binding, so use sslmode=verify-full";
-const NO_DIRECT_TLS: &str = "the broker always asks the server before it starts TLS";
-const OPTIONAL_CERT: &str = "the server may accept the broker without a client certificate";
+const ANY_METHOD: &str =
+    "the broker uses any password method that the server asks for. Remove it, and use sslmode=verify-full";
+const NO_DIRECT_TLS: &str = "the broker always asks the server before it starts TLS. Remove it, and keep sslmode";
+const OPTIONAL_CERT: &str = "the broker sends its certificate only if the server asks for it. Use allow or disable";
+const NO_PEER: &str = "the broker does not check which system user runs the server. Remove it";
+const NO_GSS_ENCRYPTION: &str = "the broker does not support GSSAPI. Remove it, and use sslmode=verify-full";
 const NO_GSS: &str = "the broker does not support GSSAPI or Kerberos";
 const NO_OAUTH: &str = "the broker does not support OAuth";
 const NO_SCRAM_KEYS: &str = "the broker authenticates with a password or a client certificate";
@@ -54,12 +55,12 @@ pub(super) const KEYWORDS: &[(&str, &str, Support)] = &[
     ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", Full),
     // This parameter belongs to sqlx, not to libpq.
     ("statement-cache-capacity", "", Full),
-    ("sslcertmode", "PGSSLCERTMODE", Unenforced(&["disable", "allow"], OPTIONAL_CERT)),
-    ("channel_binding", "PGCHANNELBINDING", Unenforced(&["disable", "prefer"], NO_BINDING)),
-    ("require_auth", "PGREQUIREAUTH", Unenforced(&[], ANY_METHOD)),
-    ("requirepeer", "PGREQUIREPEER", Unenforced(&[], "the broker does not check which system user runs the server")),
-    ("gssencmode", "PGGSSENCMODE", Unenforced(&["disable", "prefer"], NO_GSS)),
-    ("sslnegotiation", "PGSSLNEGOTIATION", Only(&["postgres"], NO_DIRECT_TLS)),
+    ("sslcertmode", "PGSSLCERTMODE", Refused(&["disable", "allow"], OPTIONAL_CERT)),
+    ("channel_binding", "PGCHANNELBINDING", Full),
+    ("require_auth", "PGREQUIREAUTH", Refused(&[], ANY_METHOD)),
+    ("requirepeer", "PGREQUIREPEER", Refused(&[], NO_PEER)),
+    ("gssencmode", "PGGSSENCMODE", Refused(&["disable", "prefer"], NO_GSS_ENCRYPTION)),
+    ("sslnegotiation", "PGSSLNEGOTIATION", Refused(&["postgres"], NO_DIRECT_TLS)),
     ("sslcompression", "PGSSLCOMPRESSION", Only(&["0"], "the broker does not compress TLS traffic")),
     ("sslkeylogfile", "", Only(&[], "the broker does not log TLS keys")),
     ("application_name", "PGAPPNAME", Only(&["regent"], FIXED_NAME)),
@@ -71,7 +72,7 @@ pub(super) const KEYWORDS: &[(&str, &str, Support)] = &[
     ("keepalives_interval", "", Only(&["0"], OWN_TIMEOUTS)),
     ("keepalives_count", "", Only(&["0"], OWN_TIMEOUTS)),
     ("tcp_user_timeout", "", Only(&["0"], OWN_TIMEOUTS)),
-    ("min_protocol_version", "PGMINPROTOCOLVERSION", Only(&["3.0"], PROTOCOL)),
+    ("min_protocol_version", "PGMINPROTOCOLVERSION", Refused(&["3.0"], PROTOCOL)),
     ("max_protocol_version", "PGMAXPROTOCOLVERSION", Only(&["3.0", "3.2", "latest"], PROTOCOL)),
     ("krbsrvname", "PGKRBSRVNAME", Only(&[], NO_GSS)),
     ("gsslib", "PGGSSLIB", Only(&[], NO_GSS)),
@@ -93,6 +94,13 @@ pub(super) fn canonical(keyword: &str) -> &str {
         "ssl-key" => "sslkey",
         other => other,
     }
+}
+
+/// Whether a parameter concerns the security of a connection. This also recognizes the spellings of other drivers, such
+/// as `sslMode`, `channelBinding` and `tls`.
+pub(super) fn concerns_security(keyword: &str) -> bool {
+    let letters = keyword.to_ascii_lowercase().replace(['_', '-'], "");
+    ["ssl", "tls", "channelbinding", "requireauth", "requirepeer", "gssenc"].iter().any(|part| letters.contains(part))
 }
 
 pub(super) fn is_known(keyword: &str) -> bool {

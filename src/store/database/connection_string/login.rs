@@ -35,7 +35,7 @@ impl Login {
 
 impl Parameters {
     fn password_files(&self) -> Vec<PathBuf> {
-        if self.get("password").is_some() || self.source == Source::Generated {
+        if self.get("password").is_some() || self.source != Source::User {
             return Vec::new();
         }
         let named = self.get("passfile").map(PathBuf::from);

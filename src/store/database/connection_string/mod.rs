@@ -1,7 +1,7 @@
 //! Parses a connection string as libpq does. Missing values come from the service file, and then from `PG*` variables.
 //!
 //! In a URL, an unknown or unsupported parameter causes only a warning, because applications share their URL with
-//! the broker. No warning or error contains a secret.
+//! the broker. One that concerns security is an error. No warning or error contains a secret.
 
 mod files;
 mod hosts;
@@ -19,10 +19,6 @@ pub(super) use hosts::{Address, Host, SessionKind};
 use keywords::{KEYWORDS, Support};
 pub(super) use login::Login;
 use syntax::Pairs;
-
-/// The only `PG*` environment variables that apply when the broker builds the database URL itself. Other variables
-/// could redirect its connections to another server.
-const VARIABLES_OF_GENERATED: [&str; 3] = ["PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"];
 
 /// A connection setting that can never work.
 #[derive(Debug, Error)]
@@ -42,9 +38,21 @@ impl SettingError {
 pub enum Source {
     /// The user supplied the connection string.
     User,
-    /// The broker generated the connection string, either for the embedded database or from variables such as
-    /// `PG_HOST`.
+    /// The broker generated the connection string from variables such as `PG_HOST`.
     Generated,
+    Embedded,
+}
+
+impl Source {
+    /// Whether libpq's variables and service file may supply this parameter. Only a user's connection string takes all
+    /// of them, because some could redirect the broker to another server.
+    fn inherits(self, keyword: &str) -> bool {
+        match self {
+            Source::User => true,
+            Source::Generated => keyword == "service" || keywords::concerns_security(keyword),
+            Source::Embedded => false,
+        }
+    }
 }
 
 /// The parameters of a connection, by libpq keyword. There is no `Debug`, because some values are secret.
@@ -62,6 +70,9 @@ impl Parameters {
         for keyword in values.keys().filter(|keyword| !keywords::is_known(keyword)) {
             if syntax::without_scheme(text).is_none() {
                 return Err(SettingError::new(format!("\"{keyword}\""), "is not a connection parameter"));
+            } else if keywords::concerns_security(keyword) {
+                let problem = "is not a connection parameter of PostgreSQL, so it cannot be enforced; use sslmode";
+                return Err(SettingError::new(format!("\"{keyword}\""), problem));
             } else if keyword.is_empty() {
                 tracing::warn!("ignoring a part of the database URL that does not have the form keyword=value");
             } else {
@@ -70,45 +81,34 @@ impl Parameters {
         }
         let mut parameters = Parameters { values, variables: BTreeMap::new(), source };
         parameters.add_defaults()?;
-        parameters.warn_of_unsupported();
+        parameters.check_support()?;
         Ok(parameters)
     }
 
     fn add_defaults(&mut self) -> Result<(), SettingError> {
-        let mut missing_service = None;
         self.add_variable("service", "PGSERVICE");
         if let Some(name) = self.get("service") {
-            match files::service(name)? {
-                // As in libpq, the first value of a keyword in a service file wins.
-                Some(pairs) => {
-                    for (keyword, value) in pairs {
-                        self.values.entry(keyword).or_insert(value);
-                    }
-                }
-                None => missing_service = Some(format!("names \"{name}\", which no service file defines")),
+            let missing = || self.error("service", format!("names \"{name}\", which no service file defines"));
+            let (pairs, source) = (files::service(name)?.ok_or_else(missing)?, self.source);
+            // As in libpq, the first value of a keyword in a service file wins.
+            for (keyword, value) in pairs.into_iter().filter(|(keyword, _)| source.inherits(keyword)) {
+                self.values.entry(keyword).or_insert(value);
             }
         }
         for (keyword, variable, _) in KEYWORDS.iter().filter(|(_, variable, _)| !variable.is_empty()) {
             self.add_variable(keyword, variable);
         }
-        if let Some(problem) = missing_service {
-            if self.get("host").or(self.get("hostaddr")).is_none() {
-                return Err(self.error("service", problem));
-            }
-            self.ignore("service", &problem);
-        }
         Ok(())
     }
 
     fn add_variable(&mut self, keyword: &'static str, variable: &'static str) {
-        let applies = self.source == Source::User || VARIABLES_OF_GENERATED.contains(&variable);
-        if let (true, false, Ok(value)) = (applies, self.has(keyword), std::env::var(variable)) {
+        if let (true, false, Ok(value)) = (self.source.inherits(keyword), self.has(keyword), std::env::var(variable)) {
             self.values.insert(keyword.to_owned(), value);
             self.variables.insert(keyword, variable);
         }
     }
 
-    fn warn_of_unsupported(&self) {
+    fn check_support(&self) -> Result<(), SettingError> {
         for (keyword, _, support) in KEYWORDS {
             let Some(value) = self.get(keyword) else { continue };
             let differs = |usual: &[&str]| !usual.iter().any(|usual| usual.eq_ignore_ascii_case(value));
@@ -117,12 +117,13 @@ impl Parameters {
                 Support::Only(usual, reason) if differs(usual) => {
                     tracing::warn!("ignoring the unsupported connection parameter {name}: {reason}");
                 }
-                Support::Unenforced(usual, reason) if differs(usual) => {
-                    tracing::warn!("the security requirement {name} is unsupported and NOT ENFORCED: {reason}");
+                Support::Refused(usual, reason) if differs(usual) => {
+                    return Err(self.error(keyword, format!("cannot be enforced: {reason}")));
                 }
                 _ => {}
             }
         }
+        Ok(())
     }
 
     /// The value of a parameter. An empty value selects the built-in default.

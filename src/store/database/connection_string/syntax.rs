@@ -35,7 +35,13 @@ pub(super) fn url(text: &str) -> Result<Pairs, SettingError> {
         }
     }
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        // Ignore a parameter without `=`. It may be part of a password, and the warning about unknown keywords would
+        if !pair.contains('=') && super::keywords::concerns_security(pair) {
+            return Err(SettingError::new(
+                "the URL",
+                "has a TLS parameter without a value; write it as sslmode=require",
+            ));
+        }
+        // Ignore any other parameter without `=`. It may be part of a password, and the warning about unknown keywords would
         // print it.
         let (keyword, value) = pair.split_once('=').unwrap_or_default();
         pairs.push((decode(keyword)?, decode(value)?));

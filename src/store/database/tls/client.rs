@@ -61,9 +61,6 @@ pub(super) struct ClientSettings {
     /// Whether a certificate revocation list has ever been found. From then on, a connection fails if the list is
     /// missing. All clones share this flag.
     pub(super) has_seen_revocation_list: Arc<AtomicBool>,
-    /// Whether a connection fails if the root file has been removed. If TLS is optional, verification is skipped instead,
-    /// as in libpq.
-    pub(super) needs_root_file: bool,
     pub(super) checks_name: bool,
     /// Whether the host name is sent in the handshake (SNI).
     pub(super) sends_name: bool,
@@ -154,11 +151,7 @@ impl ClientSettings {
             identity.load(&mut context)?;
             context.set_security_level(level);
         }
-        let authorities = match &self.authorities {
-            None => return Ok(context),
-            Some(Authorities::Only(pem)) if !self.needs_root_file && !pem.exists() => return Ok(context),
-            Some(authorities) => authorities,
-        };
+        let Some(authorities) = &self.authorities else { return Ok(context) };
         context.set_verify(SslVerifyMode::PEER);
         trust(&mut context, authorities)?;
         let store = context.cert_store_mut();
