@@ -129,7 +129,7 @@ impl Broker {
 
     /// Returns a client that sends `tenant` in the tenant header of every request.
     pub async fn for_tenant(self, tenant: Option<Uuid>) -> Result<Broker, Failure> {
-        // A broker without tenants ignores the header, so the command would change the default tenant.
+        // Without tenancy, release 0.7.0 ignores the header, so the command would change the default tenant.
         if tenant.is_some_and(|tenant| tenant != TenantId::DEFAULT.0) {
             match self.get("/auth/me").await {
                 Ok(identity) if identity["multiTenant"] == false => {

@@ -352,13 +352,11 @@ impl Inspection {
         Ok(Some(page))
     }
 
-    /// Returns the messages pushed and acknowledged per second over the last five minutes. For the default tenant, the
-    /// rates cover all tenants.
-    pub async fn recent_rates(&self, tenant: TenantId) -> BrokerResult<(f64, f64)> {
-        let (pushed, acked) = if tenant == TenantId::DEFAULT {
-            self.store.recent_operations().await?
-        } else {
-            self.store.recent_operations_of(tenant).await?
+    /// Returns the messages pushed and acknowledged per second over the last five minutes, by one tenant or by all.
+    pub async fn recent_rates(&self, tenant: Option<TenantId>) -> BrokerResult<(f64, f64)> {
+        let (pushed, acked) = match tenant {
+            None => self.store.recent_operations().await?,
+            Some(tenant) => self.store.recent_operations_of(tenant).await?,
         };
         let rate = |count: f64| (count / 300.0 * 100.0).round() / 100.0;
         Ok((rate(pushed), rate(acked)))

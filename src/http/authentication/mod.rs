@@ -166,6 +166,9 @@ impl Guard {
     pub fn admit(&self, request: &mut Request) -> Result<(), AdmissionError> {
         let AccessRule { path, access, scope, is_page, charge, .. } = *self.rule(request);
         if access == Access::Public {
+            if path.starts_with(METRICS_PATH) {
+                self.tenants.resolve(request.headers(), None, scope)?;
+            }
             return Ok(());
         }
         let authorization = request.headers().get(header::AUTHORIZATION);
@@ -203,7 +206,8 @@ impl Guard {
         let AccessRule { path, is_page, access, .. } = *self.rule(request);
         // Commands try reads that their role may not allow, and continue without them.
         let is_expected = refusal == Refusal::Forbidden && access == Access::ReadOnly;
-        if !(is_page || path.is_empty() || is_expected || refusal == Refusal::TenantHeader)
+        let is_about_header = matches!(refusal, Refusal::TenantHeader | Refusal::NoTenancy | Refusal::AllTenants);
+        if !(is_page || path.is_empty() || is_expected || is_about_header)
             && let Some(broker) = self.broker.get()
         {
             broker.problems().refused_tokens().record(format!("{refusal}."), path);
@@ -221,6 +225,15 @@ impl Guard {
     /// The token's `exp` claim in Unix seconds, or `i64::MAX` if it has none.
     pub fn expiry_of(&self, token: &Token) -> i64 {
         (token.validity.1 - self.clock_skew) as i64
+    }
+
+    /// Whether the caller may act for all tenants.
+    pub fn is_operator(&self, identity: &RequestIdentity) -> bool {
+        match self.tenants {
+            Tenants::One => true,
+            Tenants::ByHeader => identity.tenant == TenantId::DEFAULT,
+            Tenants::ByToken => identity.token.as_ref().is_some_and(|token| token.binding == Some(Binding::All)),
+        }
     }
 
     pub fn has_tenants(&self) -> bool {

@@ -42,13 +42,17 @@ pub enum Refusal {
     EdKey,
     #[error("invalid x-queen-tenant header (must be a UUID)")]
     TenantHeader,
+    #[error("this broker serves only the default tenant; other tenants require REGENT_TENANCY_HEADER=true")]
+    NoTenancy,
+    #[error("this route concerns all tenants, so only a request without x-queen-tenant may use it")]
+    AllTenants,
 }
 
 impl Refusal {
     pub fn status(self) -> StatusCode {
         match self {
-            Refusal::Forbidden => StatusCode::FORBIDDEN,
-            Refusal::TenantHeader => StatusCode::BAD_REQUEST,
+            Refusal::Forbidden | Refusal::AllTenants => StatusCode::FORBIDDEN,
+            Refusal::TenantHeader | Refusal::NoTenancy => StatusCode::BAD_REQUEST,
             Refusal::KeysUnavailable => StatusCode::SERVICE_UNAVAILABLE,
             Refusal::NoSecret | Refusal::RsaKey | Refusal::EdKey => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::UNAUTHORIZED,

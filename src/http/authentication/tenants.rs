@@ -2,7 +2,8 @@
 //!
 //! The tenant comes either from a header that a trusted gateway sets, or from a claim in the token. In the second case,
 //! a token without the claim is rejected, and a tenant header must match the claim. Only an operator's token (claim
-//! `*`) may choose any tenant or call the routes that affect the whole cell.
+//! `*`) may choose any tenant or call the routes that affect the whole cell. Behind a gateway, those routes are for requests
+//! that name no tenant.
 
 use axum::http::HeaderMap;
 
@@ -42,13 +43,18 @@ impl Tenants {
 
     /// Returns a request's tenant. Fails if the tenant header is invalid or the token does not allow the access.
     pub fn resolve(self, headers: &HeaderMap, token: Option<&Token>, scope: Scope) -> Result<TenantId, Refusal> {
-        if self == Tenants::One {
-            return Ok(TenantId::DEFAULT);
-        }
         let named = named(headers)?;
+        if named.is_some_and(|named| named != TenantId::DEFAULT) {
+            match (self, scope) {
+                // Serving the request would put several tenants' messages into the same queues.
+                (Tenants::One, _) => return Err(Refusal::NoTenancy),
+                (Tenants::ByHeader, Scope::Cell) => return Err(Refusal::AllTenants),
+                _ => {}
+            }
+        }
         // Trust the header if a gateway sets it. A request without a token may also pass if its route accesses no
         // tenant's data.
-        if self == Tenants::ByHeader || token.is_none() && scope == Scope::Cell {
+        if self != Tenants::ByToken || token.is_none() && scope == Scope::Cell {
             return Ok(named.unwrap_or_default());
         }
         match token.ok_or(Refusal::Missing)?.binding {
@@ -107,7 +113,6 @@ mod tests {
             assert_eq!(resolve(&[wrong]), Err(Refusal::TenantHeader), "{wrong}");
         }
         assert_eq!(resolve(&[ONE, TWO]), Err(Refusal::TenantHeader), "a client's beside the gateway's");
-        assert_eq!(Tenants::One.resolve(&headers(&["x"]), None, Scope::Tenant), Ok(TenantId::DEFAULT), "never read");
     }
 
     #[test]

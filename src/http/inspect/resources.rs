@@ -251,7 +251,8 @@ const NO_LIMIT: i64 = i64::MAX;
 pub async fn overview(state: AppState, caller: Caller) -> ApiResult {
     let broker = state.broker()?;
     let overview = broker.inspection().overview(&caller.everything()).await?;
-    let (ingested, processed) = broker.inspection().recent_rates(caller.tenant).await?;
+    let tenant = broker.has_tenants().then_some(caller.tenant);
+    let (ingested, processed) = broker.inspection().recent_rates(tenant).await?;
     let spread = |s: &Spread| Distribution { avg: s.avg, median: s.median, min: s.min, max: s.max };
     Ok(reply(&Overview {
         queues: overview.queues,

@@ -16,7 +16,9 @@ use axum::response::{IntoResponse, Response};
 use pin_project_lite::pin_project;
 use tower::{Layer, Service, ServiceExt};
 
+use crate::http::access::Scope;
 use crate::http::authentication::refusal::Refusal;
+use crate::http::authentication::tenants::Tenants;
 use crate::http::authentication::{AdmissionError, Guard, LIMITED_WAITS};
 use crate::http::console::sign_in;
 use crate::http::error::ApiError;
@@ -42,10 +44,16 @@ impl<S> Layer<S> for Entry {
 }
 
 impl Entry {
-    /// Rejects a cross-site request or an excessive `Content-Length`. These checks precede authentication.
+    /// Rejects a cross-site request, a tenant that no guard would read, or an excessive `Content-Length`. These checks precede
+    /// authentication.
     fn refuse(&self, request: &Request) -> Option<Response> {
         if let Some(refusal) = self.origins.refuse(request) {
             return Some(refusal);
+        }
+        if self.guard.is_none()
+            && let Err(refusal) = Tenants::One.resolve(request.headers(), None, Scope::Tenant)
+        {
+            return Some(refusal.into_response());
         }
         let announced = request.headers().get(header::CONTENT_LENGTH);
         let announced = announced.and_then(|value| value.to_str().ok()).and_then(|text| text.parse::<u64>().ok());

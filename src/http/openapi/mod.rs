@@ -87,7 +87,7 @@ fn operation(route: &Route, schemas: &mut Components) -> Value {
         "security": [{}, {"token": []}],
         "x-access": route.access.into_str(),
         "x-audited": route.is_audited(),
-        "x-scope": route.gateway_scope.into_str(),
+        "x-scope": route.scope.into_str(),
     });
     if let Some((schema, required)) = route.body {
         let content = json!({"application/json": {"schema": schemas.convert(schema)}});

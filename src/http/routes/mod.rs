@@ -73,8 +73,6 @@ pub struct Route {
     pub path: &'static str,
     pub access: Access,
     pub scope: Scope,
-    /// The scope in the OpenAPI document, from which a gateway learns which routes it must block.
-    pub gateway_scope: Scope,
     /// A one-line description for the OpenAPI document and the audit trail.
     pub summary: &'static str,
     /// The query parameters, in groups that routes can share.
@@ -165,11 +163,6 @@ impl Route {
         Route { deletion: Deletion::ByOperation, ..self }
     }
 
-    /// Marks a tenant's route that treats the caller as an operator unless its token is bound to one tenant.
-    pub const fn blocked_by_gateways(self) -> Route {
-        Route { gateway_scope: Scope::Cell, ..self }
-    }
-
     pub const fn charged(self, charge: Charge) -> Route {
         Route { charge, ..self }
     }
@@ -211,7 +204,6 @@ macro_rules! route {
             path: $path,
             access: $crate::http::access::Access::$access,
             scope: $crate::http::access::Scope::$scope,
-            gateway_scope: $crate::http::access::Scope::$scope,
             summary: $summary,
             query: &[],
             body: None,

@@ -29,6 +29,8 @@ use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::BrokerError;
 use crate::broker::limits::Charge;
 use crate::http::access::Access;
+use crate::http::access::Scope;
+use crate::http::authentication::tenants::Tenants;
 use crate::http::authentication::{LIMITED_WAITS, RequestIdentity};
 use crate::http::error::{ApiError, count, shortened};
 use crate::http::request::audited::recorded_fields;
@@ -36,7 +38,6 @@ use crate::http::request::body::{Kind, RequestBody};
 use crate::http::request::drain::drain_body;
 use crate::http::request::meter::{RouteMeter, UnderWay};
 use crate::http::state::AppState;
-use crate::ids::TenantId;
 use crate::{pinning, spans};
 
 /// The `route` label of each action in the request metrics. The series appear with the first SQS request.
@@ -144,8 +145,10 @@ async fn read(state: AppState, responder: Responder, request: Request) -> SqsRes
     let token =
         long_work::on_bytes(body.len(), || signature.map(|signature| signature.verify(&head, &body)).transpose())
             .inspect_err(|error| note_refusal(&state, error))?;
-    let tenant =
-        state.guard.as_ref().map_or(Ok(TenantId::DEFAULT), |guard| guard.tenant_of_key(&head.headers, token.as_ref()));
+    let tenant = match &state.guard {
+        Some(guard) => guard.tenant_of_key(&head.headers, token.as_ref()),
+        None => Tenants::One.resolve(&head.headers, None, Scope::Tenant),
+    };
     let tenant = tenant.map_err(|refusal| Fault::AccessDenied.because(refusal.to_string()))?;
     let (action, fields) = long_work::on_bytes(body.len(), || decode(&head, &body))?;
     let identity = RequestIdentity { tenant, token: token.map(Arc::new) };

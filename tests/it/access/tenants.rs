@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{guarded, signed, with_token};
-use crate::harness::{Client, Message, Pop, Road, TestBroker};
+use crate::harness::{Client, Message, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 const ONE: &str = "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01";
 const TWO: &str = "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a02";
@@ -163,4 +163,44 @@ async fn a_token_is_bound_to_its_tenant() {
     }
     assert_eq!(broker.get("/health").await.status, 200);
     assert_eq!(client(&one, "").get("/auth/me").await.expect(200).json()["tenant"], ONE);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_without_tenancy_serves_no_other_tenant() {
+    let broker = TestBroker::start().await;
+    let push = json!({ "items": [{ "queue": "q", "payload": 1 }] });
+    let refused = broker.with(&[("x-queen-tenant", ONE)]).post_json("/api/v1/push", &push).await;
+    assert!(refused.expect(400).text.contains("REGENT_TENANCY_HEADER"));
+    broker.with(&[("x-queen-tenant", "acme")]).post_json("/api/v1/push", &push).await.expect(400);
+    assert!(names(&broker).await.is_empty());
+    let default = regent::ids::TenantId::DEFAULT.0.to_string();
+    broker.with(&[("x-queen-tenant", &default)]).post_json("/api/v1/push", &push).await.expect(201);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateways_tenant_cannot_use_the_routes_of_the_cell() {
+    let (broker, one, _) = shared().await;
+    for path in ["/api/v1/status", "/metrics", "/metrics/prometheus", "/api/v1/system/limits", "/console/brokers"] {
+        one.get(path).await.expect(403);
+        broker.get(path).await.expect(200);
+    }
+    one.post(&format!("/api/v1/system/copies/{TWO}/read"), "{}").await.expect(403);
+    one.get("/health").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_overview_of_the_default_tenant_omits_the_throughput_of_others() {
+    let broker = TestBroker::tuned(Road::Fused, |config| {
+        config.authentication.tenancy_header = true;
+        config.statistics.metrics_flush_ms = 200;
+    })
+    .await;
+    let one = broker.with(&[("x-queen-tenant", ONE)]);
+    one.push_ids("q", "p", numbered("m", 0..30)).await;
+    let rate = async |client: &Client| {
+        client.get("/api/v1/resources/overview").await.expect(200).json()["throughput"]["ingestedPerSecond"].as_f64()
+    };
+    let total = async || broker.get("/api/v1/analytics/worker-metrics").await.json()["summary"]["pushMessages"].take();
+    eventually(PATIENCE, async || rate(&one).await == Some(0.1) && total().await == 30).await;
+    assert_eq!(rate(&broker).await, Some(0.0));
 }

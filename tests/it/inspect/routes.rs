@@ -153,7 +153,7 @@ async fn the_openapi_document_is_what_the_router_serves() {
         assert!(documented.contains(&key), "{key:?} is served and not documented");
         let operation = &document["paths"][&key.1][key.0.to_lowercase()];
         assert_eq!(operation["x-access"], route.access.into_str(), "{key:?}");
-        assert_eq!(operation["x-scope"], route.gateway_scope.into_str(), "{key:?}");
+        assert_eq!(operation["x-scope"], route.scope.into_str(), "{key:?}");
     }
     for [method, path, ..] in index() {
         let is_built = api().any(|route| (route.method.into_str(), shape(route.path)) == (method, shape(path)));

@@ -6,11 +6,16 @@ use super::{DEFAULT_TENANT, edited, export, furnished, import, is_refused, keyed
 use crate::harness::{Road, TestBroker, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_is_told_to_block_imports() {
-    let document = keyed().await.get("/openapi.json").await.expect(200).json();
-    let imports = document["paths"].as_object().unwrap().iter().filter(|(path, _)| path.starts_with("/api/v1/imports"));
-    let operations = imports.flat_map(|(_, methods)| methods.as_object().unwrap().values());
-    assert_eq!(operations.map(|operation| &operation["x-scope"]).collect::<Vec<_>>(), ["cell"; 4]);
+async fn a_tenant_behind_a_gateway_imports_no_limits() {
+    const TENANT: &str = "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01";
+    let source = keyed().await;
+    source.push_ids("q", "p", ["m"]).await;
+    set_limits(&source, "limits", DEFAULT_TENANT, json!({"storedBytes": 1_000_000})).await;
+    let file = export(&source, &[]).await;
+    let target = TestBroker::tuned(Road::Fused, |config| config.authentication.tenancy_header = true).await;
+    assert!(file.contains("1000000"), "{file}");
+    import(&target, &["--tenant", TENANT], &file).await;
+    assert!(!target.get("/api/v1/system/limits").await.expect(200).text.contains("1000000"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::broker::transfer::import::{Lines, Progress};
 use crate::http::authentication::RequestIdentity;
-use crate::http::authentication::token::Binding;
 use crate::http::error::{ApiError, ApiResult, envelope};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::{CommandBody, MessageBody};
@@ -32,12 +31,10 @@ pub const ROUTES: &[Route] = &[
         .responses(&[LINES, ABSENT])
         .audited(),
     route!(post "/api/v1/imports" Admin Tenant "Begin or resume an import" => begin)
-        .blocked_by_gateways()
         .query(&[&[Parameter::new("as", Kind::Text, "A new name for the queue"), TENANT]])
         .body(RECORDS)
         .returns(ImportProgress::SCHEMA),
     route!(post "/api/v1/imports/{import}/records" Admin Tenant "Import the records of a file" => records)
-        .blocked_by_gateways()
         .query(&[&[
             Parameter::new("from", Kind::Count, "The number of lines before this chunk").required(),
             Parameter::new("checksum", Kind::Text, "The checksum of those lines, in hexadecimal").required(),
@@ -48,13 +45,11 @@ pub const ROUTES: &[Route] = &[
         .returns(ImportProgress::SCHEMA)
         .responses(&[ABSENT]),
     route!(post "/api/v1/imports/{import}/parts" Admin Tenant "Upload a part of a large chunk of an import" => parts)
-        .blocked_by_gateways()
         .query(&[PART])
         .body(PART_BODY)
         .returns(StoredPart::SCHEMA)
         .responses(&[ABSENT]),
     route!(delete "/api/v1/imports/{import}" Admin Tenant "Discard an incomplete import" => discard)
-        .blocked_by_gateways()
         .returns(DiscardedImport::SCHEMA),
 ];
 
@@ -86,8 +81,8 @@ models! {
     }
 }
 
-/// Rejects the request if the client named a tenant other than `caller.tenant`. Without this check, a single-tenant
-/// broker would ignore the tenant header and silently export or import the default tenant.
+/// Rejects the request if the client named a tenant other than `caller.tenant`. A gateway may have replaced the
+/// tenant header, and the wrong tenant would be exported or imported.
 fn check_tenant(caller: Caller, named: Option<&str>) -> ApiResult<()> {
     if named.is_none() || uuid_of("tenant", named)? == caller.tenant.0 {
         return Ok(());
@@ -140,7 +135,7 @@ pub async fn records(
     body: MessageBody,
 ) -> ApiResult {
     let (Extension(asker), id) = (asker.unwrap_or_default(), uuid_of("id", Some(&id))?);
-    let is_operator = asker.token.is_none_or(|token| !matches!(token.binding, Some(Binding::One(_))));
+    let is_operator = state.guard.as_ref().is_none_or(|guard| guard.is_operator(&asker));
     let from = query.integer("from")?.and_then(|from| u64::try_from(from).ok());
     let from = from.ok_or_else(|| ApiError::BadRequest("from must be the number of lines before the chunk".into()))?;
     let checksum = checksum_of("checksum", query.text("checksum"))?;
