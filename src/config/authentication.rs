@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use axum::http::Uri;
 use clap::Args;
+use hyper::Uri;
 use jsonwebtoken::DecodingKey;
 
 use super::secret::Secret;
