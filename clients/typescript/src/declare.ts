@@ -62,7 +62,9 @@ export async function declareQueue(http: Http, queue: string, options: QueueOpti
     const isUnlimited = value === Infinity && name !== "priority";
     if (typeof value === "number" && !Number.isFinite(value) && !isUnlimited) throw new RangeError(`${name} cannot be ${value}`);
   }
-  const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, options });
+  // A broker of 0.7.0 would turn encryption off for null.
+  const named = { ...options, encryptionEnabled: options.encryptionEnabled ?? undefined };
+  const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, options: named });
   const { warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
   // The broker warns about each option that it has ignored.
   for (const warning of warnings) http.log.warn(`queue ${queue}: ${warning}`);

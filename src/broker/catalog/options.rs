@@ -106,7 +106,7 @@ pub enum ConfigureError {
 /// Decides what happens to the options that a configure request omits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Omitted options are reset to their defaults.
+    /// Omitted options are reset to their defaults, except that `ordered` is kept and encryption stays on.
     Replace,
     /// Omitted options keep their current values.
     Merge,
@@ -173,9 +173,15 @@ impl ConfigureRequest {
         self.settings.contains_key(option)
     }
 
+    /// Whether the request names `encryptionEnabled` without asking for encryption.
+    pub fn declines_encryption(&self) -> bool {
+        self.names("encryptionEnabled") && self.apply(None).is_ok_and(|options| !options.encryption_enabled)
+    }
+
     /// Returns the queue's new options. `present` holds its current options, or `None` for a new queue.
     pub fn apply(&self, present: Option<QueueOptions>) -> Result<QueueOptions, ConfigureError> {
         let defaults = QueueOptions::default();
+        let was_encrypted = present.as_ref().is_some_and(|present| present.encryption_enabled);
         let mut o = match (self.mode, present) {
             (Mode::Merge, Some(present)) => present,
             // `ordered` is the kind of the queue, which a client that does not know it must not change.
@@ -215,7 +221,9 @@ impl ConfigureRequest {
         self.integer("deadLetterRetentionSeconds", 0, &mut o.dead_letter_retention_seconds)?;
         self.integer("groupExpirySeconds", 0, &mut o.group_expiry_seconds)?;
         self.size("maxStoredBytes", &mut o.max_stored_bytes)?;
-        self.boolean("encryptionEnabled", defaults.encryption_enabled, &mut o.encryption_enabled)?;
+        self.boolean("encryptionEnabled", was_encrypted, &mut o.encryption_enabled)?;
+        // Queen MQ's clients replace the options, and send `false` unless their caller has asked for encryption.
+        o.encryption_enabled |= was_encrypted && self.mode == Mode::Replace;
         self.integer("dedupWindowSeconds", defaults.dedup_window_seconds, &mut o.dedup_window_seconds)?;
         self.text("retentionSinkHold", &defaults.retention_sink_hold, &mut o.retention_sink_hold)?;
         self.integer(

@@ -21,6 +21,8 @@ use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 
 const CONFLICT: ResponseSpec = ResponseSpec::new("409", "The queue's present use forbids the change");
+const ENCRYPTION_KEPT: &str =
+    "encryptionEnabled stays true; to turn encryption off, send false with \"mode\": \"merge\"";
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)
@@ -76,6 +78,7 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     };
     check_name("queue", &request.queue)?;
     let ignored = std::mem::take(&mut request.ignored);
+    let declines_encryption = request.declines_encryption();
     let (queue, removed) = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
     let mut body = json!({
         "configured": true,
@@ -92,8 +95,9 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     }
     let conflicts = options::conflicts::warnings(&queue.options);
     let removed = removed.iter().map(|option| options::removed::warning(option));
+    let kept = (declines_encryption && queue.options.encryption_enabled).then(|| ENCRYPTION_KEPT.to_owned());
     let warnings: Vec<String> =
-        ignored.into_iter().map(|field| field.warning).chain(conflicts).chain(removed).collect();
+        ignored.into_iter().map(|field| field.warning).chain(conflicts).chain(removed).chain(kept).collect();
     if !warnings.is_empty() {
         body["warnings"] = warnings.into();
     }

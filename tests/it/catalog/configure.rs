@@ -77,7 +77,7 @@ async fn every_option_round_trips() {
     assert_eq!(broker.configure_reply(&merged).await.expect(200).json()["options"], unusual(), "it was stored");
 }
 
-/// Replace is the default: every omitted or null key returns to its default.
+/// Replace is the default: every omitted or null key returns to its default, but encryption stays on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_omitted_option_returns_to_its_default() {
     let broker = TestBroker::start().await;
@@ -85,11 +85,13 @@ async fn an_omitted_option_returns_to_its_default() {
         broker.configure("q", unusual()).await;
         let body = json!({ "queue": "q", "mode": mode, "options": { "leaseTime": 5, "retryLimit": null } });
         let mut expected = defaults();
-        expected["leaseTime"] = json!(5);
+        (expected["leaseTime"], expected["encryptionEnabled"]) = (json!(5), json!(true));
         assert_eq!(broker.configure_reply(&body).await.expect(200).json()["options"], expected, "{mode}");
     }
     broker.configure("q", unusual()).await;
-    assert_eq!(broker.configure("q", json!({})).await, defaults());
+    let mut expected = defaults();
+    expected["encryptionEnabled"] = json!(true);
+    assert_eq!(broker.configure("q", json!({})).await, expected);
 }
 
 /// Merge keeps what is absent and resets what is null.

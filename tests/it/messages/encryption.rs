@@ -6,10 +6,29 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use regent::config::EncryptionKey;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, eventually};
+use crate::harness::{Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::transfer::{export, run};
+
+pub fn key(digit: &str) -> Option<EncryptionKey> {
+    EncryptionKey::parse(&digit.repeat(64)).ok()
+}
+
+pub async fn keyed(digit: &str) -> TestBroker {
+    TestBroker::tuned(Road::Fused, |config| config.security.encryption_key = key(digit)).await
+}
+
+pub async fn merge(client: &Client, queue: &str, options: Value) -> Value {
+    client.configure_reply(&json!({ "queue": queue, "mode": "merge", "options": options })).await.expect(200).json()
+}
+
+async fn turn_off(client: &Client, queue: &str) {
+    let configured = merge(client, queue, json!({ "encryptionEnabled": false })).await;
+    assert_eq!(configured["options"]["encryptionEnabled"], false);
+}
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -34,7 +53,7 @@ async fn an_envelope_that_was_pushed_is_a_payload_like_any_other() {
     assert!(envelope["authTag"].is_string());
 
     // To the queue of the attacker, and to the one that it is from, which does not encrypt any more.
-    broker.configure("secret", json!({})).await;
+    turn_off(&broker, "secret").await;
     for queue in ["mine", "secret"] {
         broker.push(json!([{ "queue": queue, "transactionId": "stolen", "payload": envelope }])).await;
         assert_eq!(give_up(queue).await, envelope, "popped");
@@ -68,11 +87,35 @@ async fn an_envelope_in_a_timer_is_a_payload_like_any_other() {
     };
     client.configure("q", json!({ "encryptionEnabled": true })).await;
     let stolen = schedule(&json!(STANDARD.encode("4111")), false).await;
-    client.configure("q", json!({})).await;
+    turn_off(&client, "q").await;
     schedule(&stolen, true).await;
     db.execute("UPDATE queen.timers SET fire_at = fire_at - interval '1 hour'").await;
     let envelope: Value = serde_json::from_slice(&STANDARD.decode(stolen.as_str().unwrap()).unwrap()).unwrap();
     assert_eq!(client.pop(&Pop::queue("q").all().wait_ms(20_000)).await.messages[0].data, envelope);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_explicit_false_in_merge_mode_turns_encryption_off() {
+    let broker = keyed("1").await;
+    broker.configure("q", json!({})).await;
+    let file = export(&broker, &[]).await;
+    broker.configure("q", json!({ "encryptionEnabled": true })).await;
+    for (mode, options, is_warned) in [
+        ("replace", json!({ "leaseTime": 90 }), false),
+        ("replace", json!({ "encryptionEnabled": false }), true),
+        ("merge", json!({ "leaseTime": 91 }), false),
+        ("merge", json!({ "encryptionEnabled": null }), true),
+    ] {
+        let reply =
+            broker.configure_reply(&json!({ "queue": "q", "mode": mode, "options": options })).await.expect(200);
+        assert_eq!(reply.json()["options"]["encryptionEnabled"], true, "{mode} {options}");
+        assert_eq!(reply.text.contains("to turn encryption off"), is_warned, "{mode} {options}");
+    }
+    let refusal = run(&broker, 1, &["import"], file.as_bytes()).await.1;
+    assert!(refusal.contains("is encrypted, but the one in the file is not"), "{refusal}");
+    let refusal = run(&broker, 1, &["queue", "q", "--set", "encryptionEnabled="], b"").await.1;
+    assert!(refusal.contains("true or false"), "{refusal}");
+    turn_off(&broker, "q").await;
 }
 
 /// What waits in the spool is for the user of the broker, also what an earlier version left there for everybody.

@@ -112,6 +112,9 @@ class BaseQueue(BaseSource[T]):
     def _declare(self, options: Mapping[str, object]) -> Steps[None]:
         values = {name: f"{milliseconds(value)}ms" if isinstance(value, timedelta) else plain(value) for name, value in options.items()}
         named = {re.sub("_(.)", lambda match: match[1].upper(), name): value for name, value in values.items()}
+        # A broker of 0.7.0 would turn encryption off for null.
+        if named.get("encryptionEnabled") is None:
+            named.pop("encryptionEnabled", None)
         body = encode({"queue": self.name, "mode": "merge", "labelsFromName": True, "options": named})
         if self._client._capture is not None:
             return
