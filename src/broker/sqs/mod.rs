@@ -49,6 +49,7 @@ impl Sqs {
             limits: limits.clone(),
             peers: queue_admin.peers.clone(),
             queue_admin: queue_admin.clone(),
+            can_encrypt: encryption.has_key(),
         };
         let messages = Messages {
             store: store.clone(),

@@ -44,6 +44,8 @@ pub struct Profiles {
     pub(super) limits: Limits,
     pub(super) peers: Peers,
     pub(super) queue_admin: QueueAdmin,
+    /// Whether this broker has an encryption key.
+    pub can_encrypt: bool,
 }
 
 impl Profiles {

@@ -74,7 +74,7 @@ const RULES: [(&str, Rule); 15] = [
     ("RedriveAllowPolicy", Rule::Json),
     (KMS_KEY, Rule::Text),
     (KEY_REUSE.name, Rule::Number(KEY_REUSE)),
-    (MANAGED_ENCRYPTION, Rule::Boolean(&["true", "false"])),
+    (MANAGED_ENCRYPTION, Rule::Boolean(&["false", "true"])),
     (FIFO, Rule::Boolean(&["true"])),
     (CONTENT_DEDUPLICATION, Rule::Boolean(&["false", "true"])),
     (DEDUPLICATION_SCOPE, Rule::Word(&["queue", "messageGroup"])),
@@ -105,6 +105,12 @@ impl Rule {
         if let Some(seconds) = from_options(name, profile.fifo, queue) {
             return seconds.max(0).to_string();
         }
+        // The queue option decides, because the native API can change it too.
+        match (name, kms_key(profile, queue)) {
+            (KMS_KEY, key) => return key.cloned().unwrap_or_default(),
+            (MANAGED_ENCRYPTION, key) => return (queue.options.encryption_enabled && key.is_none()).to_string(),
+            _ => {}
+        }
         match (self, profile.attributes.get(name)) {
             (Rule::Number(rule), _) => rule.of(profile).to_string(),
             (_, Some(stored)) => stored.clone(),
@@ -122,6 +128,11 @@ fn from_options(name: &str, is_fifo: bool, QueueRow { options, .. }: &QueueRow) 
     (is_fifo && name == DELAY.name).then_some(options.delayed_processing)
 }
 
+/// The name under which the queue was asked to encrypt, if it does. The key itself is always the broker's.
+fn kms_key<'a>(profile: &'a QueueProfile, queue: &QueueRow) -> Option<&'a String> {
+    profile.attributes.get(KMS_KEY).filter(|_| queue.options.encryption_enabled)
+}
+
 pub fn object(text: &str) -> Option<Fields> {
     serde_json::from_str(text).ok()
 }
@@ -133,8 +144,8 @@ pub fn unknown(name: &str) -> SqsError {
 /// Lists every settable attribute, with its value if the queue has one.
 pub fn settable(profile: &QueueProfile, queue: &QueueRow) -> impl Iterator<Item = (&'static str, Option<String>)> {
     RULES.into_iter().map(move |(name, rule)| {
-        let is_absent = FIFO_ONLY.contains(&name) && !profile.fifo
-            || name == KEY_REUSE.name && !profile.attributes.contains_key(KMS_KEY);
+        let is_absent =
+            FIFO_ONLY.contains(&name) && !profile.fifo || name == KEY_REUSE.name && kms_key(profile, queue).is_none();
         (name, Some(rule.current(name, profile, queue)).filter(|value| !is_absent && !value.is_empty()))
     })
 }
@@ -203,9 +214,26 @@ impl Changes {
         self.get(KMS_KEY).is_some_and(|key| !key.is_empty())
     }
 
-    /// Fails unless an existing queue already has all of these values.
+    pub fn asks_for_encryption(&self) -> bool {
+        self.sets_key() || self.get(MANAGED_ENCRYPTION) == Some("true")
+    }
+
+    pub fn declines_encryption(&self) -> bool {
+        self.get(MANAGED_ENCRYPTION) == Some("false") && !self.sets_key()
+    }
+
+    /// Whether these changes ask for encryption that the queue does not have yet.
+    pub fn adds_encryption(&self, queue: &QueueRow) -> bool {
+        self.asks_for_encryption() && !queue.options.encryption_enabled
+    }
+
+    /// Fails unless an existing queue already has all of these values. Encryption may still be added, because at Amazon
+    /// a queue that was created without the attribute has it.
     pub fn require_same(&self, profile: &QueueProfile, queue: &QueueRow) -> SqsResult<()> {
         for (name, rule, value) in &self.values {
+            if matches!(*name, KMS_KEY | MANAGED_ENCRYPTION) && self.adds_encryption(queue) {
+                continue;
+            }
             let current = rule.current(name, profile, queue);
             let is_same =
                 if matches!(rule, Rule::Json) { object(&current) == object(value) } else { current == *value };
@@ -230,6 +258,11 @@ impl Changes {
             profile.attributes.insert(MANAGED_ENCRYPTION.to_owned(), "false".to_owned());
         } else if self.get(MANAGED_ENCRYPTION) == Some("true") {
             profile.attributes.remove(KMS_KEY);
+        }
+        if self.asks_for_encryption() {
+            queue.options.encryption_enabled = true;
+        } else if self.declines_encryption() && !profile.attributes.contains_key(KMS_KEY) {
+            queue.options.encryption_enabled = false;
         }
         if self.get(REDRIVE_POLICY).is_some() {
             profile.dead_letter_queue.clone_from(&self.dead_letter_queue);

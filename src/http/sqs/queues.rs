@@ -26,10 +26,11 @@ pub async fn create(call: &Call) -> SqsResult<Output> {
         return Err(invalid("Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"));
     }
     let (changes, tags) = (Changes::parse(&given, fifo)?, tags::read(call.params())?);
+    check_key(call, &changes)?;
     check_dead_letter_queue(call, &changes, fifo).await?;
     match call.find(name).await? {
-        Some(queue) => changes.require_same(&queue.profile, &queue.row)?,
-        None => create_or_adopt(call, name, QueueProfile { fifo, tags, ..QueueProfile::default() }, changes).await?,
+        Some(queue) if !changes.adds_encryption(&queue.row) => changes.require_same(&queue.profile, &queue.row)?,
+        _ => create_or_adopt(call, name, QueueProfile { fifo, tags, ..QueueProfile::default() }, changes).await?,
     }
     if let Some(queue) = call.find(name).await? {
         call.state.broker()?.sqs().messages.expect_receivers(&queue.row).await?;
@@ -51,9 +52,14 @@ async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, cha
                 return Err(Fault::QueueNameExists.because(why));
             }
             if let Some(existing) = &row.profile.0 {
-                return changes.require_same(existing, row);
-            }
-            if !is_new && !may_adopt {
+                changes.require_same(existing, row)?;
+                if !changes.adds_encryption(row) {
+                    return Ok(());
+                }
+                profile = QueueProfile::clone(existing);
+            } else if row.options.encryption_enabled && changes.declines_encryption() {
+                return Err(Fault::QueueNameExists.because("An encrypted queue with this name exists."));
+            } else if !is_new && !may_adopt {
                 return Err(Fault::AccessDenied
                     .because("A native queue has this name. Only an admin can make it an SQS queue."));
             }
@@ -73,6 +79,14 @@ fn given_attributes(call: &Call) -> SqsResult<Vec<(&str, String)>> {
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
         _ => None,
     })
+}
+
+fn check_key(call: &Call, changes: &Changes) -> SqsResult<()> {
+    if changes.asks_for_encryption() && !call.state.broker()?.sqs().profiles.can_encrypt {
+        let why = "This broker cannot encrypt the queue. Start it with REGENT_ENCRYPTION_KEY, or omit the encryption attributes.";
+        return Err(Fault::InvalidAttributeValue.because(why));
+    }
+    Ok(())
 }
 
 async fn check_dead_letter_queue(call: &Call, changes: &Changes, is_fifo: bool) -> SqsResult<()> {
@@ -154,6 +168,7 @@ pub async fn set_attributes(call: &Call) -> SqsResult<()> {
     let queue = call.queue().await?;
     call.params().get("Attributes").ok_or_else(|| missing("Attributes"))?;
     let changes = Changes::parse(&given_attributes(call)?, queue.profile.fifo)?;
+    check_key(call, &changes)?;
     check_dead_letter_queue(call, &changes, queue.profile.fifo).await?;
     call.edit(&queue, move |profile, row, _| {
         changes.apply(profile, row, false);

@@ -36,8 +36,8 @@ pub struct ProfileFilter<'a> {
 }
 
 impl Store {
-    /// Calls `change` with the locked queue. Stores what it does to the profile, the lease time, the delay and the
-    /// retention time. If `creates` is set, a missing queue is first created as an unordered one.
+    /// Calls `change` with the locked queue. Stores what it does to the profile, the lease time, the delay, the
+    /// retention time and the encryption. If `creates` is set, a missing queue is first created as an unordered one.
     pub async fn change_profile<E>(
         &self,
         name: QueueName<&str>,
@@ -62,11 +62,11 @@ impl Store {
             (_, Some(queue)) if before.as_ref() == Some(&queue) => ProfileChange::Unchanged,
             (_, Some(queue)) => {
                 let sql = "UPDATE queen.queues SET profile = $2, lease_time = $3, delayed_processing = $4, \
-                       retention_enabled = $5, retention_seconds = $6 WHERE id = $1";
+                       retention_enabled = $5, retention_seconds = $6, encryption_enabled = $7 WHERE id = $1";
                 let query = sqlx::query(sql).bind(queue.id.0).bind(queue.profile.to_json());
                 let query = query.bind(queue.options.lease_time).bind(queue.options.delayed_processing);
                 let query = query.bind(queue.options.retention_enabled).bind(queue.options.retention_seconds);
-                query.execute(&mut *tx).timed(DURING).await?;
+                query.bind(queue.options.encryption_enabled).execute(&mut *tx).timed(DURING).await?;
                 tx.commit().timed("commit of configure").await?;
                 return Ok(ProfileChange::Stored(queue.id));
             }
