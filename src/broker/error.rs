@@ -56,6 +56,9 @@ pub enum BrokerError {
     /// The response to a `COMMIT` was lost, so the write may or may not have happened (503 and `Retry-After`).
     #[error("the outcome of the commit is unknown: the connection to the database was lost")]
     OutcomeUnknown,
+    /// The data is encrypted, and this broker has no key or another one. Another broker may succeed (503 and `Retry-After`).
+    #[error("this broker lacks the queue's encryption key; restart it with the right REGENT_ENCRYPTION_KEY")]
+    MissingKey,
     /// PostgreSQL rejected a statement, or stored data could not be decoded (500).
     #[error("{0}")]
     Failed(String),

@@ -96,6 +96,7 @@ impl IntoResponse for ApiError {
             }
             BrokerError::NotConnectedYet
             | BrokerError::CutOff
+            | BrokerError::MissingKey
             | BrokerError::Stopping
             | BrokerError::OutcomeUnknown => {
                 retry_after(envelope(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()), 1)
@@ -147,7 +148,7 @@ pub(super) fn kind(error: &BrokerError) -> &'static str {
         BrokerError::Limited { .. } => "limited",
         BrokerError::Fenced(_) => "fenced",
         BrokerError::NotConnectedYet => "not_booted",
-        BrokerError::Failed(_) => "failed",
+        BrokerError::Failed(_) | BrokerError::MissingKey => "failed",
         BrokerError::Stopping => "stopping",
     }
 }

@@ -140,6 +140,7 @@ fn error_response(error: &BrokerError) -> Response {
         BrokerError::NoDatabase(_)
         | BrokerError::NotConnectedYet
         | BrokerError::CutOff
+        | BrokerError::MissingKey
         | BrokerError::Stopping
         | BrokerError::OutcomeUnknown => (StatusCode::SERVICE_UNAVAILABLE, Some(1)),
     };

@@ -151,6 +151,7 @@ pub const PROBLEM_KINDS: &[&str] = &[
     "queue_full",
     "queue_growing",
     "options_removed",
+    "key_missing",
     "dead_letters",
     "expired_unread",
     "tenant_full",

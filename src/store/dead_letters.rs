@@ -1,6 +1,8 @@
 //! Stores, lists and deletes dead letters. A dead letter is a copy of a message that a consumer group could not
 //! process. It outlives the message, so the table has no foreign keys.
 
+pub mod reasons;
+
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
@@ -30,7 +32,7 @@ pub struct DeadLetter {
     pub headers: Option<String>,
     /// Whether the payload is an encryption envelope. True for old rows that do not record this.
     pub is_encrypted: bool,
-    /// The error that the consumer or the broker reported.
+    /// The error that the consumer or the broker reported, in its stored form (`reasons.rs`).
     pub reason: String,
     /// The message's retry count when it became a dead letter.
     pub retry_count: i32,
@@ -83,6 +85,8 @@ pub struct LetterSource {
     pub queue: QueueId,
     pub queue_name: String,
     pub partition_name: String,
+    /// Whether the queue has encryption enabled.
+    pub encrypts: bool,
 }
 
 /// A row to insert into `queen.dead_letters`. Its partition id and retry count are passed separately.
@@ -103,7 +107,7 @@ pub struct NewDeadLetter {
     pub payload: Vec<u8>,
     /// Whether the payload is an encryption envelope.
     pub is_encrypted: bool,
-    /// The error that the consumer or the broker reported.
+    /// The error that the consumer or the broker reported, in its stored form (`reasons.rs`).
     pub reason: String,
     /// The commit time of the original message.
     pub message_created_at: DateTime<Utc>,

@@ -318,7 +318,7 @@ impl AppendTx {
 impl Store {
     /// Records each timer's error, and schedules a retry after its backoff. Concurrent failures on several brokers
     /// count as one attempt, and locked timers are skipped. Returns the number of postponed timers.
-    pub async fn postpone_timers(&self, failed: &[(&Due, &str, Duration)]) -> StoreResult<u64> {
+    pub async fn postpone_timers(&self, failed: &[(&Due, &str, Duration)], is_attempt: bool) -> StoreResult<u64> {
         let done = sqlx::query(concat!(
             "WITH free AS MATERIALIZED ( \
                SELECT u.*, t.place FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::int[], $6::text[], $7::float8[]) \
@@ -326,7 +326,7 @@ impl Store {
                CROSS JOIN LATERAL (SELECT ctid AS place",
             row_named!(timers, "u", "AND message_id = u.message_id AND attempts = u.attempts"),
             "FOR UPDATE SKIP LOCKED) t) \
-             UPDATE queen.timers t SET attempts = t.attempts + 1, last_error = f.error, fired_at = statement_timestamp(), \
+             UPDATE queen.timers t SET attempts = t.attempts + $8::bool::int, last_error = f.error, fired_at = statement_timestamp(), \
                fire_at = statement_timestamp() + make_interval(secs => f.backoff) FROM free f WHERE t.ctid = f.place",
         ))
         .bind(failed.iter().map(|((tenant, _), ..)| tenant.0).collect::<Vec<_>>())
@@ -336,6 +336,7 @@ impl Store {
         .bind(failed.iter().map(|((_, timer), ..)| timer.attempts).collect::<Vec<_>>())
         .bind(failed.iter().map(|(_, error, _)| *error).collect::<Vec<_>>())
         .bind(failed.iter().map(|(.., backoff)| backoff.as_secs_f64()).collect::<Vec<_>>())
+        .bind(is_attempt)
         .execute(&self.pool)
         .timed("writing timers")
         .await?;

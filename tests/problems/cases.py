@@ -111,6 +111,17 @@ def missing_token(queue):
     guarded.stop()
 
 
+def missing_key(queue):
+    queue.configure(encryptionEnabled=True)
+    queue.push(1)
+    keyless = queue.cell.start_broker("keyless", "--database-url", queue.cell.database)
+    assert get(f"{keyless.url}/api/v1/pop/queue/{queue.name}?details=true&wait=true&timeout=1000")[0] == 503
+    yield
+    # This problem ends two minutes after the last such pop, or with its broker.
+    keyless.stop()
+    queue.ack(until("the message", queue.pop))
+
+
 def whole_backlog_in_one_pop(queue):
     queue.configure(ordered=False, leaseTime=3600)
     queue.push(5)
@@ -323,6 +334,7 @@ ROUNDS = [
     ],
     [
         (missing_token, "tokens_refused", "warning"),
+        (missing_key, "key_missing", "critical"),
         (interrupted_move, "move_stuck", "critical"),
         (open_transaction, "vacuum_blocked", "warning"),
         (slow_sqs_handler, "late_acks", "warning"),

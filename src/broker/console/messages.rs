@@ -43,7 +43,7 @@ fn shortened(mut message: ListedMessage) -> (ListedMessage, Option<usize>) {
 impl Console {
     /// Returns the newest dead letter of each consumer group that has one for this message.
     pub async fn failures(&self, message: &ListedMessage) -> BrokerResult<Vec<GroupFailure>> {
-        Ok(self.store.group_failures(message.place.partition, message.offset).await?)
+        Ok(self.store.group_failures(&self.inspection.encryption, message.place.partition, message.offset).await?)
     }
 
     /// Lists the newest messages that match the filter.

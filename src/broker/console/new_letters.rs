@@ -9,7 +9,8 @@ use super::{Console, QUERY_WAIT};
 use crate::broker::admin::dead_letters::causes::{SAMPLE, cause_of};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
-use crate::store::inspect::console::LetterBurst;
+use crate::store::dead_letters::reasons;
+use crate::store::inspect::console::{LetterBurst, REASON_CHARS};
 
 /// An error message is shortened to this many characters.
 const ERROR_CHARS: usize = 120;
@@ -30,11 +31,16 @@ pub struct NewLetters {
 impl Console {
     /// Returns the tenant's queues that received dead letters in the last hour.
     pub async fn new_letters(&self, tenant: TenantId) -> BrokerResult<Option<Arc<[NewLetters]>>> {
-        let store = self.store.clone();
+        let (store, encryption) = (self.store.clone(), self.inspection.encryption.clone());
         let find = async move {
             let now = Utc::now();
-            let bursts = store.letter_bursts(tenant, now, SAMPLE).await?;
-            let queues = tokio::task::spawn_blocking(move || by_queue(&bursts).into());
+            let mut bursts = store.letter_bursts(tenant, now, SAMPLE).await?;
+            let queues = tokio::task::spawn_blocking(move || {
+                for burst in &mut bursts {
+                    reasons::open_start(&encryption, tenant, &mut burst.reason, REASON_CHARS as usize);
+                }
+                by_queue(&bursts).into()
+            });
             queues.await.map_err(|error| BrokerError::Failed(error.to_string()))
         };
         self.caches.new_letters.get_or_refresh(&tenant, QUERY_WAIT, find).await

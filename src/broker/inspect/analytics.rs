@@ -1,18 +1,23 @@
 //! Queries for the analytics routes: per-minute statistics, dead letters and partition usage.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use chrono::{DateTime, Utc};
 
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::{Inspection, QueueFilter};
 use crate::ids::{QueueName, TenantId};
 use crate::store::database::row_meter;
+use crate::store::dead_letters::reasons;
 pub use crate::store::inspect::database::{DatabaseReport, LetterSample, QueueGroups, QueueLiveness};
 pub use crate::store::statistics::minutes::{BrokerPoint, Operations, ParkedPoint, QueuePoint, Window};
 use crate::store::statistics::snapshots::Skip;
 
 /// The top failure reasons in the status response are computed from this many of the newest dead letters.
 const REASONS_SAMPLE: i64 = 1_000;
-const REASONS_TOP: i64 = 10;
+const REASONS_TOP: usize = 10;
+const REASON_CHARS: u16 = 200;
 
 impl Inspection {
     /// Returns the operation counts per time bucket and queue.
@@ -73,7 +78,9 @@ impl Inspection {
         self.include_staged(queue.tenant, Some(queue.name)).await?;
         let Some(queue) = self.find(queue).await? else { return Ok(None) };
         let (count, _) = self.store.count_dead_letters(queue.id, Skip::default()).await?;
-        Ok(Some((self.store.letter_samples(queue.id, limit).await?, count)))
+        let mut samples = self.store.letter_samples(queue.id, limit).await?;
+        samples.iter_mut().for_each(|sample| reasons::open(&self.encryption, queue.tenant, &mut sample.reason));
+        Ok(Some((samples, count)))
     }
 
     /// Returns the number of registered consumer groups for each queue.
@@ -83,7 +90,15 @@ impl Inspection {
 
     /// Returns the most frequent reasons among the newest dead letters.
     pub async fn top_reasons(&self, tenant: TenantId) -> BrokerResult<Vec<(String, i64)>> {
-        Ok(self.store.top_reasons(tenant, REASONS_SAMPLE, REASONS_TOP).await?)
+        let mut counts: BTreeMap<String, i64> = BTreeMap::new();
+        for (mut reason, count) in self.store.count_reasons(tenant, REASONS_SAMPLE, REASON_CHARS.into()).await? {
+            reasons::open_start(&self.encryption, tenant, &mut reason, REASON_CHARS.into());
+            *counts.entry(reason).or_default() += count;
+        }
+        let mut top: Vec<_> = counts.into_iter().collect();
+        top.sort_by_key(|(_, count)| Reverse(*count));
+        top.truncate(REASONS_TOP);
+        Ok(top)
     }
 
     /// Returns PostgreSQL's statistics about this database.

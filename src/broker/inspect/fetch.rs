@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::Inspection;
 use super::log::{Record, SpanRequest};
 use crate::broker::concurrency::memory::Held;
-use crate::broker::error::BrokerResult;
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::{Limits, LongPollSlot};
 use crate::broker::ready::parking::{Parked, Parking};
 use crate::broker::ready::{ReadyIndex, WakeKey};
@@ -141,7 +141,18 @@ impl LogReaders {
             });
         }
         let (reads, held) = self.inspection.read_log(&wanted, fetch.bytes_max, 0).await?;
-        behind.into_iter().zip(reads).for_each(|((.., one), read)| one.records = read.records);
+        let mut lacks_key = false;
+        for (((.., one), mut read), request) in behind.into_iter().zip(reads).zip(&wanted) {
+            if let Some(end) = read.records.iter().position(|record| record.frame.is_undecryptable) {
+                self.inspection.encryption.report_missing_key(request.queue);
+                read.records.truncate(end);
+                lacks_key = true;
+            }
+            one.records = read.records;
+        }
+        if lacks_key && fetched.iter().all(|one| one.records.is_empty()) {
+            return Err(BrokerError::MissingKey);
+        }
         Ok((fetched, Some(held)))
     }
 

@@ -16,9 +16,11 @@ use super::messages::ListedMessage;
 use crate::broker::ack::resolve::decision::{AckStatus, Signal};
 use crate::broker::ack::{AckError, AckItem, AckTarget, Acked, PresentedLease};
 use crate::broker::error::BrokerResult;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::pop::{PopDelivery, PopRequest};
 use crate::ids::TenantId;
 use crate::store::Store;
+use crate::store::dead_letters::reasons;
 use crate::store::inspect::history::NewEvent;
 pub use crate::store::inspect::history::{EventKind, MessageEvent};
 
@@ -35,6 +37,7 @@ const REASON_CHARS: usize = 200;
 #[derive(Clone, Debug)]
 pub struct MessageHistory {
     store: Store,
+    encryption: Encryption,
     broker: Arc<str>,
     /// The tenants that have message history enabled on some queue. An ack does not name its queue, so all acks of
     /// these tenants are buffered. Acks for queues without history are dropped when the buffer is written.
@@ -43,8 +46,8 @@ pub struct MessageHistory {
 }
 
 impl MessageHistory {
-    pub fn new(store: Store, broker: &str) -> MessageHistory {
-        MessageHistory { store, broker: broker.into(), tenants: Arc::default(), buffer: Arc::default() }
+    pub fn new(store: Store, encryption: Encryption, broker: &str) -> MessageHistory {
+        MessageHistory { store, encryption, broker: broker.into(), tenants: Arc::default(), buffer: Arc::default() }
     }
 
     /// Whether the acks of this tenant must be recorded.
@@ -131,8 +134,9 @@ impl MessageHistory {
             if events.len() == BUFFERED_MAX {
                 tracing::warn!("the message history buffer is full; some deliveries and acks were not recorded");
             }
+            let stored_reason = |encrypts, tenant, reason| self.encryption.stored_reason(encrypts, tenant, reason);
             if !events.is_empty()
-                && let Err(error) = self.store.record_events(&self.broker, events).await
+                && let Err(error) = self.store.record_events(&self.broker, events, stored_reason).await
             {
                 tracing::warn!(%error, "could not write the message history; some deliveries and acks were not recorded");
             }
@@ -146,6 +150,9 @@ impl MessageHistory {
     pub async fn of(&self, message: &ListedMessage) -> BrokerResult<Vec<MessageEvent>> {
         let mut events = self.store.events_of(message.place.partition, message.hash, SHOWN_MAX).await?;
         events.reverse();
+        for MessageEvent { tenant, reason, .. } in &mut events {
+            reason.iter_mut().for_each(|reason| reasons::open(&self.encryption, *tenant, reason));
+        }
         Ok(events)
     }
 }

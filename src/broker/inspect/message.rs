@@ -13,11 +13,13 @@ use super::messages::{
 };
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::encryption::is_envelope;
 use crate::broker::messages::segment::{Frames, PLAIN_PREFIX};
 use crate::broker::staged::letters::StagedLetters;
 use crate::ids::{Offset, PartitionId, QueueName, TenantId, TransactionHash};
 use crate::store::database::row_meter;
 use crate::store::dead_letters::LetterAddress;
+use crate::store::dead_letters::reasons;
 use crate::store::inspect::messages::SegmentSummary;
 use crate::store::messages::segments::{SegmentKey, SegmentRequest, Span};
 
@@ -67,12 +69,18 @@ impl Inspection {
         let _permit = self.scan_permit().await?;
         let Some(place) = self.store.listed_partition(tenant, partition).await? else { return Ok(None) };
         let Some(queue) = self.find(QueueName { tenant, name: &place.queue_name }).await? else { return Ok(None) };
-        let staged = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+        let staged = StagedLetters {
+            store: &self.store,
+            encryption: &self.encryption,
+            memory: &self.memory,
+            activity: &self.activity,
+        };
         staged.store_before_read(tenant, Some(&place.queue_name)).await;
         let address = LetterAddress::Message(partition, transaction.to_owned());
         let letter_bytes = self.store.measure_dead_letter(tenant, &address).await?.unwrap_or(0);
         let mut held = self.memory.take(Purpose::Request, RESPONSE_COPIES * letter_bytes + MESSAGE_BYTES).await?;
-        let dead = self.store.letter_snapshot(tenant, partition, transaction).await?;
+        let mut dead = self.store.letter_snapshot(tenant, partition, transaction).await?;
+        dead.iter_mut().for_each(|letter| reasons::open(&self.encryption, tenant, &mut letter.reason));
         let found = match self.find_frame(queue.qualified_name(), partition, transaction, at, &mut held).await {
             Err(BrokerError::SearchIncomplete(_)) if dead.is_some() => None,
             found => found?,
@@ -107,6 +115,7 @@ impl Inspection {
             trace_id: None,
             producer_sub: None,
             is_encrypted: opened.is_some(),
+            is_undecryptable: opened.is_none() && letter.is_encrypted && is_envelope(&letter.payload),
             payload: Some(opened.unwrap_or(letter.payload)).filter(|payload| !payload.is_empty()),
             headers: letter.headers,
         };

@@ -56,6 +56,8 @@ pub struct MessageFrame {
     pub producer_sub: Option<String>,
     /// Whether the payload is stored encrypted.
     pub is_encrypted: bool,
+    /// Whether `payload` holds the ciphertext, because this broker lacks the key.
+    pub is_undecryptable: bool,
     /// The payload, decrypted if the key is available. `None` if it is empty or was omitted because of the size limit.
     pub payload: Option<Vec<u8>>,
     /// The headers as JSON text. `None` if there are none, or if the page has reached its size limit.
@@ -358,16 +360,16 @@ impl Inspection {
     }
 
     pub(super) fn message_frame(&self, queue: QueueName<&str>, frame: &Frame<'_>, with_payload: bool) -> MessageFrame {
-        let payload = (with_payload && !frame.payload.is_empty()).then(|| {
-            self.encryption.open_if(frame.encrypted, queue, frame.payload).unwrap_or_else(|| frame.payload.to_vec())
-        });
+        let plain = (with_payload && !frame.payload.is_empty())
+            .then(|| self.encryption.plain(frame.encrypted, queue, frame.payload));
         MessageFrame {
             id: frame.id,
             transaction_id: frame.transaction_text().into_owned(),
             trace_id: frame.trace_id.map(str::to_owned),
             producer_sub: frame.producer_sub.map(str::to_owned),
             is_encrypted: frame.encrypted,
-            payload,
+            is_undecryptable: matches!(plain, Some(Err(_))),
+            payload: plain.map(|plain| plain.unwrap_or(frame.payload.into()).into_owned()),
             headers: frame.headers.filter(|_| with_payload).map(str::to_owned),
         }
     }

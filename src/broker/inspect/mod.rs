@@ -56,7 +56,7 @@ pub struct Inspection {
     pub(super) store: Store,
     pub(super) statistics: Statistics,
     activity: Arc<Activity>,
-    encryption: Encryption,
+    pub(super) encryption: Encryption,
     memory: Memory,
     scans: Arc<Semaphore>,
     /// Limits the number of requests that wait for a permit of `scans`.
@@ -371,7 +371,12 @@ impl Inspection {
     /// Lets the following read see the dead letters and messages that applications have committed from SQL.
     async fn include_staged(&self, tenant: TenantId, queue: Option<&str>) -> BrokerResult<()> {
         staged_wait::before_read(&self.store, tenant, queue).await?;
-        let letters = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+        let letters = StagedLetters {
+            store: &self.store,
+            encryption: &self.encryption,
+            memory: &self.memory,
+            activity: &self.activity,
+        };
         letters.store_before_read(tenant, queue).await;
         Ok(())
     }

@@ -93,6 +93,11 @@ impl Tail {
             return Ok(Some((Vec::new(), None)));
         }
         let (records, held) = self.readers.inspection.read_next(self.written.tenant, &mut self.unread).await?;
+        if let Some((place, _)) = records.iter().find(|(_, record)| record.frame.is_undecryptable) {
+            let queue = QueueName { tenant: self.written.tenant, name: place.queue_name.as_str() };
+            self.readers.inspection.encryption.report_missing_key(queue);
+            return Err(BrokerError::MissingKey);
+        }
         let records = push_order::sorted(records, |(place, record)| Stored {
             partition: place.partition,
             offset: record.offset.0,

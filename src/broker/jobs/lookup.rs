@@ -104,7 +104,7 @@ impl Jobs {
                 );
             }
         }
-        for failure in self.store.group_failures(message.place.partition, message.offset).await? {
+        for failure in self.store.group_failures(&self.encryption, message.place.partition, message.offset).await? {
             // After a seek, the group receives the message again despite its dead letter.
             if !matches!(states.get(&failure.group_name), Some(GroupState::NotDelivered(_))) {
                 states.insert(failure.group_name.clone(), GroupState::DeadLetter(failure));

@@ -13,6 +13,7 @@ use crate::broker::staged::letters::StagedLetters;
 use crate::ids::{QueueName, TenantId};
 pub use crate::store::admin::job_scans::{DeadJob, DelayedJob, JobSearch, ScanPosition, Scanned};
 use crate::store::admin::job_scans::{PAYLOAD_BYTES_MAX, QueueJob, StoredCopy};
+use crate::store::dead_letters::reasons;
 
 /// The rows that one page of a list may read.
 pub const SCANNED_ROWS_MAX: i64 = 10_000;
@@ -60,9 +61,18 @@ impl Jobs {
                 self.with_previews(search.tenant, self.store.scan_delayed(search).await?, JobDetail::Delayed)
             }
             JobKind::Dead => {
-                let staged = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+                let staged = StagedLetters {
+                    store: &self.store,
+                    encryption: &self.encryption,
+                    memory: &self.memory,
+                    activity: &self.activity,
+                };
                 staged.store_before_read(search.tenant, search.queue.as_deref()).await;
-                self.with_previews(search.tenant, self.store.scan_dead(search).await?, JobDetail::Dead)
+                let mut scanned = self.store.scan_dead(search).await?;
+                for reason in scanned.found.iter_mut().filter_map(|(copy, _)| copy.error.as_mut()) {
+                    reasons::open(&self.encryption, search.tenant, reason);
+                }
+                self.with_previews(search.tenant, scanned, JobDetail::Dead)
             }
         };
         Ok((page, held))

@@ -4,11 +4,15 @@
 //! is not enough to tell, because a client can push JSON that looks like an envelope.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use aes_gcm::Aes256Gcm;
 use aes_gcm::aead::{Aead, KeyInit, Payload};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::QueueName;
@@ -16,6 +20,9 @@ use crate::ids::QueueName;
 const IV_BYTES: usize = 16;
 const NONCE_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
+/// A queue counts as lacking its key for this long after the last failure.
+const LACKING_FOR: Duration = Duration::from_mins(2);
+const LACKING_MAX: usize = 100;
 
 /// The error message for a push to an encrypted queue when the broker has no key.
 pub const NO_KEY: &str = "the queue encrypts payloads and this broker has no REGENT_ENCRYPTION_KEY";
@@ -32,11 +39,12 @@ struct Envelope {
     auth_tag: String,
 }
 
-/// Encrypts and decrypts payloads with one key. Without a key, nothing is encrypted, and encrypted payloads are
-/// returned as they are stored.
+/// Encrypts and decrypts payloads with one key. Without a key, both fail. Clones share their state.
 #[derive(Clone)]
 pub struct Encryption {
     cipher: Option<Aes256Gcm>,
+    /// When work on each queue last failed for lack of its key.
+    lacking: Arc<Mutex<HashMap<QueueName, Instant>>>,
 }
 
 impl std::fmt::Debug for Encryption {
@@ -52,12 +60,26 @@ pub fn is_envelope(payload: &[u8]) -> bool {
 
 impl Encryption {
     pub fn new(key: Option<[u8; 32]>) -> Encryption {
-        Encryption { cipher: key.map(|key| Aes256Gcm::new(&key.into())) }
+        Encryption { cipher: key.map(|key| Aes256Gcm::new(&key.into())), lacking: Arc::default() }
     }
 
     /// Whether a key is configured. Without one, pushes to encrypted queues are rejected.
     pub fn has_key(&self) -> bool {
         self.cipher.is_some()
+    }
+
+    /// Records that this broker has left work on a queue undone for lack of its key, which becomes a problem.
+    pub fn report_missing_key(&self, queue: QueueName<&str>) {
+        let (queue, mut lacking) = (queue.to_owned(), self.lacking.lock());
+        if lacking.len() < LACKING_MAX || lacking.contains_key(&queue) {
+            lacking.insert(queue, Instant::now());
+        }
+    }
+
+    pub fn queues_lacking_key(&self) -> Vec<QueueName> {
+        let mut lacking = self.lacking.lock();
+        lacking.retain(|_, at| at.elapsed() < LACKING_FOR);
+        lacking.keys().cloned().collect()
     }
 
     /// Encrypts a payload so that it can be decrypted only for this queue. Returns `None` if there is no key or
@@ -75,7 +97,10 @@ impl Encryption {
     ) -> Result<Option<Vec<u8>>, &'static str> {
         match encrypts {
             false => Ok(None),
-            true if !self.has_key() => Err(NO_KEY),
+            true if !self.has_key() => {
+                self.report_missing_key(queue);
+                Err(NO_KEY)
+            }
             true => self.seal(queue, payload).map(Some).ok_or("encryption failed"),
         }
     }

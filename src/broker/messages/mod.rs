@@ -11,4 +11,5 @@ pub mod headers;
 pub mod meter;
 pub mod packed;
 pub mod reads;
+mod reasons;
 pub mod segment;

@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 use super::span::ClaimedSpan;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::cache::OpenSegment;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash, escaped_len};
@@ -57,6 +58,8 @@ pub struct Delivered {
     pub bytes: usize,
     /// The offset right after the delivered messages, if the message there is hidden from the consumer group.
     pub skipped: Option<Offset>,
+    /// Whether the delivery ends because this broker cannot decrypt the next message.
+    pub is_before_undecryptable: bool,
     /// Whether the group uses conflation, and its one message is a replay. Such a message may be superseded.
     pub is_conflated_replay: bool,
     /// Set for a redelivery to a pop with `details=true`.
@@ -104,14 +107,19 @@ pub fn spans(claims: &[ClaimedSpan]) -> SmallVec<Span, 1> {
 
 /// Extracts the leased messages from their segments, up to `bytes_max` in total. Omits the messages that are
 /// hidden from the group. A range that starts with such a message delivers nothing (`skipping.rs`).
+///
+/// With `encryption`, a partition's messages end before the first that it cannot decrypt.
 pub fn deliver(
     claims: Vec<ClaimedSpan>,
     segments: Vec<Vec<OpenSegment>>,
     group: &str,
     bytes_max: usize,
+    encryption: Option<&Encryption>,
 ) -> BrokerResult<Vec<Delivered>> {
     let mut bytes_left = Some(bytes_max);
     let mut first = true;
+    // On an unordered queue, a partition can have several ranges, and those of a FIFO group must stay in order.
+    let mut stopped: Vec<PartitionId> = Vec::new();
     claims
         .into_iter()
         .zip(segments)
@@ -123,6 +131,7 @@ pub fn deliver(
                 end: None,
                 bytes: 0,
                 skipped: None,
+                is_before_undecryptable: false,
                 is_conflated_replay: false,
                 setbacks: None,
                 follow_ups: Vec::new(),
@@ -130,11 +139,13 @@ pub fn deliver(
             let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
                 if bytes_left.is_none()
-                    || !read_run(&mut delivered, segment, group, names, &mut bytes_left, &mut first)?
+                    || stopped.contains(&segment.partition)
+                    || !read_run(&mut delivered, segment, group, encryption, names, &mut bytes_left, &mut first)?
                 {
                     break;
                 }
             }
+            stopped.extend(delivered.is_before_undecryptable.then_some(delivered.span.claimed.partition));
             Ok(delivered)
         })
         .collect()
@@ -145,6 +156,7 @@ fn read_run(
     delivered: &mut Delivered,
     segment: OpenSegment,
     group: &str,
+    encryption: Option<&Encryption>,
     names: usize,
     bytes_left: &mut Option<usize>,
     first: &mut bool,
@@ -171,6 +183,13 @@ fn read_run(
             }
             hidden.push(index);
             continue;
+        }
+        let queue = &delivered.span.queue;
+        if frame.encrypted
+            && encryption.is_some_and(|key| key.plain(true, queue.qualified_name(), frame.payload).is_err())
+        {
+            (cut, delivered.is_before_undecryptable) = (true, true);
+            break;
         }
         let left = bytes_left.unwrap_or(0);
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();

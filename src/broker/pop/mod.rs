@@ -38,6 +38,7 @@ mod shrinking;
 pub mod skipping;
 mod source;
 pub mod span;
+mod undecryptable;
 mod unordered;
 pub mod waiting;
 
@@ -53,6 +54,7 @@ use crate::broker::catalog::queues::{QueueDirectory, lease_seconds};
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::reads::Reads;
 use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::parking::Parking;
@@ -130,6 +132,7 @@ pub struct Deliverer {
     pub ready: ReadyIndex,
     /// Reads the leased messages from the cache or the database.
     pub reads: Reads,
+    pub encryption: Encryption,
     /// The memory budget for responses.
     pub memory: Memory,
     /// Adds granted leases to the lease registry, to speed up their acks.
@@ -239,6 +242,9 @@ impl PopPath {
             PollResult::Empty(empty) => empty,
         };
         if !call.request.wait || Instant::now() >= call.deadline || self.stop.is_cancelled() {
+            if undecryptable::must_fail(&call.request, &empty) {
+                return Err(BrokerError::MissingKey);
+            }
             return Ok(Some(Popped { policy: empty.policy, ..Popped::default() }));
         }
         if call.tenant_slot.is_none() {

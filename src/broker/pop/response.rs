@@ -37,7 +37,7 @@ pub struct PopDelivery {
 pub(super) enum Served {
     Messages(PopDelivery),
     Nothing,
-    /// All the messages were replayed dead letters meant for other consumer groups or wait for earlier ones, or an
-    /// `autoAck` pop has lost its lease. The pop tries again.
+    /// All the messages were replayed dead letters meant for other consumer groups, wait for earlier ones or cannot
+    /// be decrypted, or an `autoAck` pop has lost its lease. The pop tries again.
     Skipped,
 }

@@ -8,7 +8,7 @@ use super::delivery::{self, Delivered};
 use super::response::Served;
 use super::span::ClaimedSpan;
 use super::waiting::{Deliverable, has_follow_ups};
-use super::{Deliverer, PopDelivery, PopRequest};
+use super::{Deliverer, PopDelivery, PopRequest, undecryptable};
 use crate::broker::catalog::queues;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerResult;
@@ -39,8 +39,8 @@ impl Deliverer {
         }
         claims.drop_superseded();
         let Segments { by_span, held, bytes } = self.read(&mut claims.spans).await?;
-        let mut delivered =
-            delivery::deliver(std::mem::take(&mut claims.spans), by_span, &request.group, self.reads.bytes_max())?;
+        let mut delivered = self.extract(std::mem::take(&mut claims.spans), by_span, bytes, &request.group)?;
+        let lacks_key = delivered.iter().any(|part| part.is_before_undecryptable);
         let may_skip = delivered.iter().any(|part| part.skipped.is_some() || part.is_conflated_replay);
         if may_skip && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {
             claims.spans = delivered.into_iter().map(|part| part.span).collect();
@@ -60,6 +60,9 @@ impl Deliverer {
             Box::pin(self.check_follow_ups(request, &mut delivered, &mut Deliverable::new())).await?;
         }
         let Some(first) = delivered.first() else {
+            if lacks_key {
+                return Box::pin(undecryptable::nothing_served(request)).await;
+            }
             return Ok(if has_skipped { Served::Skipped } else { Served::Nothing });
         };
         if request.auto_ack {

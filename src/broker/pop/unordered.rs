@@ -14,7 +14,7 @@ use super::response::Served;
 use super::source::Source;
 use super::span::ClaimedSpan;
 use super::waiting::{Deliverable, has_follow_ups};
-use super::{Deliverer, Leaser, PopDelivery, PopRequest, ReceiveRules};
+use super::{Deliverer, Leaser, PopDelivery, PopRequest, ReceiveRules, undecryptable};
 use crate::broker::ack::Release;
 use crate::broker::ack::outcome::Change;
 use crate::broker::ack::registry::unordered::MessagesGrant;
@@ -105,7 +105,7 @@ impl Deliverer {
         let mut deliverable = Deliverable::new();
         let (mut delivered, held, bytes) = loop {
             let Segments { by_span, held, bytes } = self.read(&mut spans).await?;
-            let mut delivered = delivery::deliver(spans, by_span, &request.group, self.reads.bytes_max())?;
+            let mut delivered = self.extract(spans, by_span, bytes, &request.group)?;
             if !delivered.iter().all(is_whole) && std::mem::take(&mut may_hide) {
                 drop(held);
                 let leased = delivered.into_iter().map(|part| part.span).collect();
@@ -129,8 +129,13 @@ impl Deliverer {
             }
             spans.retain(|span| span.claimed.first <= span.claimed.last);
         };
+        let lacks_key = delivered.iter().any(|part| part.is_before_undecryptable);
         if !delivered.iter().all(is_whole) {
             Box::pin(self.release_undelivered(&mut delivered)).await?;
+        }
+        if lacks_key && delivered.is_empty() {
+            drop((held, claims));
+            return Box::pin(undecryptable::nothing_served(request)).await;
         }
         let held = self.reserve_response(held, bytes + delivery::response_bytes(&delivered, &request.group)).await?;
         let Some(lease) = delivered.first().map(|part| part.span.claimed.lease_id) else { return Ok(Served::Skipped) };
@@ -195,7 +200,7 @@ impl Deliverer {
         Ok(visible)
     }
 
-    /// Releases the messages that retention has deleted or that do not fit into the response.
+    /// Releases the messages that retention has deleted, that do not fit into the response, or that cannot be decrypted.
     async fn release_undelivered(&self, delivered: &mut Vec<Delivered>) -> BrokerResult<()> {
         let mut released = Vec::new();
         for part in delivered.iter_mut().filter(|part| !is_whole(part)) {

@@ -32,6 +32,7 @@ pub enum Kind {
     QueueFull,
     QueueGrowing,
     OptionsRemoved,
+    KeyMissing,
     DeadLetters,
     ExpiredUnread,
     TenantFull,

@@ -8,6 +8,7 @@ mod backlogs;
 mod cell;
 mod groups;
 mod kind;
+mod missing_keys;
 mod moves;
 mod queues;
 mod refused_tokens;
@@ -27,6 +28,7 @@ use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::result_cache::ResultCache;
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::Limits;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::peers::Peers;
 use crate::broker::spool::Spool;
 use crate::broker::statistics::snapshots::Statistics;
@@ -52,6 +54,7 @@ pub struct Problems {
     limits: Limits,
     spool: Spool,
     peers: Peers,
+    encryption: Encryption,
     vacuum: VacuumWatch,
     unknown_statuses: UnknownStatuses,
     refused_tokens: RefusedTokens,
@@ -81,6 +84,7 @@ impl Problems {
         limits: &Limits,
         spool: &Spool,
         peers: &Peers,
+        encryption: &Encryption,
     ) -> Arc<Problems> {
         Arc::new(Problems {
             store: store.clone(),
@@ -89,6 +93,7 @@ impl Problems {
             limits: limits.clone(),
             spool: spool.clone(),
             peers: peers.clone(),
+            encryption: encryption.clone(),
             vacuum: VacuumWatch::new(store.clone()),
             unknown_statuses: UnknownStatuses::default(),
             refused_tokens: RefusedTokens::default(),
@@ -218,6 +223,7 @@ impl Problems {
         problems.extend(self.vacuum.problems());
         problems.extend(self.unknown_statuses.problems());
         problems.extend(self.refused_tokens.problems(name));
+        problems.extend(missing_keys::problems(&self.encryption, name));
         let has_own = !problems.is_empty();
         passes.has_own |= has_own;
         if passes.has_own {

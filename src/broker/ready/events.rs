@@ -35,6 +35,13 @@ impl ReadyIndex {
         }
     }
 
+    /// Keeps this broker's pops away from a partition whose next message it cannot decrypt.
+    pub fn bar(&self, group: GroupId, partition: PartitionId) {
+        for state in self.states_of_cursor(group, partition) {
+            state.state().bar(partition);
+        }
+    }
+
     fn mark_except(&self, queue: QueueId, partition: PartitionId, handed_over: &[(PartitionId, GroupId)]) {
         for group in self.states_of_queue(queue, partition..=partition) {
             // A pop that names the partition must learn of a handed-over lease, which may expire.

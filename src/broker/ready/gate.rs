@@ -22,6 +22,11 @@ impl ReadyIndex {
 }
 
 impl ReadyGroup {
+    /// Whether pops are kept away from partitions whose next message this broker cannot decrypt.
+    pub fn has_barred(&self) -> bool {
+        self.state().has_barred()
+    }
+
     /// Returns the number of partitions that pops can take now, and the number of waiting pops.
     pub fn supply_and_demand(&self) -> (usize, usize) {
         let state = self.state();

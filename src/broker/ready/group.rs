@@ -11,6 +11,7 @@
 //! A push *marks* its partition as having new messages. If the partition is `Taken` or `Waiting`, marking may only set a
 //! flag. The flag keeps the partition tracked even if a concurrent pop reports that it is empty.
 
+mod barred;
 mod checks;
 mod pops;
 mod suspects;
@@ -144,6 +145,7 @@ pub struct GroupState {
     enrolment: Option<Enrolment>,
     checks: checks::Checks,
     blocked: suspects::Blocked,
+    barred: Option<Box<barred::Barred>>,
     watched: HashMap<PartitionId, watching::Watch>,
     /// The partitions in `entries` that were left to another broker.
     deferred: HashSet<PartitionId>,
@@ -203,6 +205,9 @@ impl GroupState {
         let mut taken = Vec::new();
         while taken.len() < count && !self.is_gated {
             let Some(partition) = self.queue.pop() else { break };
+            if self.hold_if_barred(partition) {
+                continue;
+            }
             self.entries.insert(partition, Entry::TAKEN);
             taken.push(partition);
         }

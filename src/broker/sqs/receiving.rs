@@ -175,7 +175,8 @@ impl SqsReceiver {
         }
         let count: u64 = spans.iter().map(|span| span.claimed.last.0.abs_diff(span.claimed.first.0) + 1).sum();
         let Segments { by_span, held, bytes } = self.deliverer.reads.read(&delivery::spans(&spans)).await?;
-        let mut delivered = delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.deliverer.reads.bytes_max())?;
+        let mut delivered =
+            delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.deliverer.reads.bytes_max(), None)?;
         // A message that was erased since the first read would shift the offsets of its neighbours.
         delivered.retain(|part| part.end == Some(Offset(part.span.claimed.first.0 + part.hashes.len() as i64 - 1)));
         let held = self
@@ -191,7 +192,7 @@ impl SqsReceiver {
             }
             Ok(_) => {}
             // A message that can never be moved must not fail the receives of the others.
-            Err(BrokerError::Failed(error)) => {
+            Err(error @ (BrokerError::Failed(_) | BrokerError::MissingKey)) => {
                 tracing::warn!(%error, target = target.name, "could not redrive messages; will retry")
             }
             Err(error) => return Err(error),

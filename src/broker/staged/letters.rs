@@ -12,6 +12,7 @@ use crate::broker::ack::outcome::{LetterSpace, letter_of};
 use crate::broker::ack::statements::LETTER_COPIES;
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::ids::TenantId;
@@ -27,6 +28,7 @@ const BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::broker) struct StagedLetters<'a> {
     pub store: &'a Store,
+    pub encryption: &'a Encryption,
     pub memory: &'a Memory,
     pub activity: &'a Activity,
 }
@@ -86,6 +88,7 @@ impl StagedLetters<'_> {
             let (id, partition, retry_count) = (staged.id, staged.partition, staged.retry_count);
             match letter_of(
                 LetterSpace::Reserved,
+                self.encryption,
                 &staged.source,
                 partition,
                 staged.offset,

@@ -122,9 +122,11 @@ impl Streams {
         for row in rows.iter_mut().flatten() {
             let Some(queue) = row.encrypted_for.take() else { continue };
             // Fail if decryption fails. A stream worker would mistake the ciphertext for its state, and overwrite it.
-            let opened = self.encryption.open(QueueName { tenant, name: &queue }, row.value.as_bytes());
+            let queue = QueueName { tenant, name: queue.as_str() };
+            let opened = self.encryption.open(queue, row.value.as_bytes());
             row.value = opened.and_then(|json| String::from_utf8(json).ok()).ok_or_else(|| {
-                BrokerError::Failed("the stream state is encrypted, and this broker does not have its key".into())
+                self.encryption.report_missing_key(queue);
+                BrokerError::MissingKey
             })?;
         }
         Ok(rows)

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::fire::TimerFire;
 use super::target::{Failure, Target};
 use crate::broker::messages::append::{Append, Finished, PartitionCreation};
+use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::ids::{Offset, TIMER_GROUP};
 use crate::metrics as names;
@@ -21,6 +22,9 @@ use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
 
 const BACKOFF_MAX: Duration = Duration::from_mins(1);
+/// How long a broker without the encryption key lets the others fire the timers that need it, before it postpones them.
+const KEY_HOLDERS_HEAD_START: Duration = Duration::from_millis(250);
+const KEY_BACKOFF: Duration = Duration::from_secs(2);
 
 impl TimerFire {
     /// Counts a failed attempt for each timer, and then postpones or dead-letters it.
@@ -43,6 +47,22 @@ impl TimerFire {
         self.postpone(&retried).await
     }
 
+    /// Postpones timers that this broker cannot encrypt, without counting an attempt. If they stayed due, they would hold
+    /// up the timers of other queues.
+    pub(super) async fn leave_to_key_holders(&self, targets: &[&Target<'_>]) -> StoreResult<()> {
+        if targets.is_empty() {
+            return Ok(());
+        }
+        targets.iter().for_each(|target| self.encryption.report_missing_key(target.queue.qualified_name()));
+        if self.announcer.ready().has_peers() {
+            tokio::time::sleep(KEY_HOLDERS_HEAD_START).await;
+        }
+        let postponed: Vec<_> = targets.iter().map(|target| (target.firing.due, NO_KEY, KEY_BACKOFF)).collect();
+        let count = self.store.postpone_timers(&postponed, false).await?;
+        counter!(names::TIMERS, "result" => "put_off").increment(count);
+        Ok(())
+    }
+
     async fn postpone(&self, failures: &[Failure<'_>]) -> StoreResult<()> {
         let Some(Failure { target, error }) = failures.first() else { return Ok(()) };
         let (queue, timers) = (&target.queue.name, failures.len());
@@ -55,7 +75,7 @@ impl TimerFire {
             .iter()
             .map(|Failure { target, error }| (target.firing.due, error.as_str(), backoff(target.timer().attempts)))
             .collect();
-        let count = self.store.postpone_timers(&postponed).await?;
+        let count = self.store.postpone_timers(&postponed, true).await?;
         counter!(names::TIMERS, "result" => "put_off").increment(count);
         Ok(())
     }
@@ -83,7 +103,11 @@ impl TimerFire {
             };
             takings.push(firing.taking_first());
             let retry_count = failure.target.timer().attempts + 1;
-            letters.push(FiledLetter { partition: partition.id(), retry_count, letter: failure.letter() });
+            letters.push(FiledLetter {
+                partition: partition.id(),
+                retry_count,
+                letter: failure.letter(&self.encryption),
+            });
         }
         let taken = append.tx().take_timers(&takings).await?;
         let letters = letters.into_iter().zip(&takings).filter(|(_, (due, _))| taken.contains(due));
@@ -99,9 +123,10 @@ impl TimerFire {
 }
 
 impl Failure<'_> {
-    fn letter(&self) -> NewDeadLetter {
+    fn letter(&self, encryption: &Encryption) -> NewDeadLetter {
         let Target { firing, queue, key } = self.target;
         let (tenant, timer) = firing.due;
+        let encrypts = queue.options.encryption_enabled || timer.message.is_encrypted;
         NewDeadLetter {
             id: Uuid::now_v7(),
             tenant: *tenant,
@@ -114,7 +139,7 @@ impl Failure<'_> {
             transaction_id: firing.txn_at(timer.deliver_at).into_owned(),
             payload: firing.payload.as_ref().unwrap_or(&timer.message.payload).clone(),
             is_encrypted: timer.message.is_encrypted,
-            reason: self.error.clone(),
+            reason: encryption.stored_reason(encrypts, *tenant, self.error.clone()),
             message_created_at: timer.deliver_at,
             headers: timer.message.headers.clone(),
         }

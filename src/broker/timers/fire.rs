@@ -240,7 +240,8 @@ impl TimerFire {
     async fn fire(&self, firings: &[Firing<'_>], memory: &mut DedupMemory) -> BrokerResult<bool> {
         let targets = self.targets_of(firings).await?;
         let (mut ready, mut failures) = (Vec::with_capacity(targets.len()), Vec::new());
-        for target in &targets {
+        let (need_key, storable): (Vec<_>, Vec<_>) = targets.iter().partition(|target| self.lacks_key_for(target));
+        for target in storable {
             match self.prepare(target) {
                 Ok(prepared) => ready.push(prepared),
                 Err(error) => failures.push(Failure { target, error }),
@@ -267,8 +268,9 @@ impl TimerFire {
                 }
             }
         }
-        was_pending |= !failures.is_empty();
+        was_pending |= !failures.is_empty() || !need_key.is_empty();
         self.record_failures(failures).await?;
+        self.leave_to_key_holders(&need_key).await?;
         Ok(was_pending)
     }
 
@@ -328,6 +330,10 @@ impl TimerFire {
             }
         }
         Ok(())
+    }
+
+    fn lacks_key_for(&self, target: &Target<'_>) -> bool {
+        target.queue.options.encryption_enabled && !target.timer().message.is_encrypted && !self.encryption.has_key()
     }
 
     /// Encrypts the payload if encryption was enabled on the queue after the timer was scheduled.

@@ -78,7 +78,7 @@ pub struct FlushContext<'a> {
     pub read_bytes_max: usize,
     /// Limits on the state of stream queries.
     pub streams: StreamsConfig,
-    /// Encrypts the state of stream queries.
+    /// Encrypts error messages and the state of stream queries.
     pub encryption: &'a Encryption,
 }
 
@@ -213,7 +213,7 @@ async fn flush_once(
     let has_other_writes = has_other_writes | state.tx().write_deliveries(deliveries).await?;
     let dead_letters = (letters.len() + delivery_letters) as u64;
     if !letters.is_empty() {
-        letters::store(state.append(), letters).await?;
+        letters::store(state.append(), encryption, letters).await?;
     }
     let landed = match state.into_append().finish(has_other_writes).await? {
         Finished::Done(landed) => landed,

@@ -13,6 +13,7 @@ use crate::broker::ack::statements::{LETTER_COPIES, SOURCE_BYTES};
 use crate::broker::ack::status::AckStatus;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::messages::append::Append;
+use crate::broker::messages::encryption::Encryption;
 use crate::ids::{Offset, PartitionId};
 use crate::store::ack::letters::{FiledLetter, SourceRequest};
 use crate::store::dead_letters::LetterSource;
@@ -133,7 +134,11 @@ fn pushed_bytes(append: &Append<'_>, jobs: &[&Job], part: &AckPart, offset: Offs
 
 /// Inserts the pushed messages, and then the dead letters. The order matters, because a dead letter may copy a message
 /// that was just pushed.
-pub(super) async fn store(append: &mut Append<'_>, letters: Vec<PreparedLetter<'_>>) -> StoreResult<()> {
+pub(super) async fn store(
+    append: &mut Append<'_>,
+    encryption: &Encryption,
+    letters: Vec<PreparedLetter<'_>>,
+) -> StoreResult<()> {
     append.write().await?;
     let (mut rows, mut reserved) = (Vec::new(), Vec::new());
     for PreparedLetter { part, offset, reason, retry_count, mut source, memory } in letters {
@@ -143,6 +148,7 @@ pub(super) async fn store(append: &mut Append<'_>, letters: Vec<PreparedLetter<'
         let missing = || corrupt("log_segments", format!("{}/{offset} was not inserted", part.partition));
         let letter = letter_of(
             LetterSpace::Reserved,
+            encryption,
             &source.ok_or_else(missing)?,
             part.partition,
             offset,

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::SecondsFormat;
 use serde_json::json;
+use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::format::{Counts, HASHES, MESSAGE, Trailer, extend_checksum};
@@ -15,7 +16,8 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::{Encryption, is_envelope};
 use crate::broker::messages::segment::Frames;
 use crate::ids::{QueueName, TenantId};
-use crate::store::transfer::kinds::{Kind, STAGED};
+use crate::store::dead_letters::reasons::{ReasonKey, envelopes};
+use crate::store::transfer::kinds::{DEAD_LETTER, Kind, STAGED};
 use crate::store::transfer::snapshot::{LogRow, Record};
 
 /// The partition that is being exported, with the range of offsets still to be written.
@@ -98,9 +100,29 @@ impl Encoder {
         let sealed = self.encryption.seal_if(*kind == STAGED && *is_encrypted, owner, payload);
         let sealed = sealed.map_err(|why| BrokerError::Invalid(why.to_owned()))?;
         let payload = sealed.as_ref().unwrap_or(payload);
+        let opened = if self.decrypts && *kind == DEAD_LETTER { self.with_open_reason(queue, line)? } else { None };
+        let line = opened.as_ref().unwrap_or(line);
         let start = self.out.len();
         self.out.extend_from_slice(line.trim_suffix('}').as_bytes());
         self.end_with_payload(start, queue, payload, *is_encrypted && is_envelope(payload))
+    }
+
+    /// Returns a dead letter's line with its reason decrypted, or `None` if the reason is not encrypted.
+    fn with_open_reason(&self, queue: &str, line: &str) -> BrokerResult<Option<String>> {
+        #[derive(serde::Deserialize)]
+        struct Letter<'a> {
+            #[serde(borrow)]
+            reason: &'a RawValue,
+        }
+        let failed = |error: serde_json::Error| BrokerError::Failed(error.to_string());
+        let stored = serde_json::from_str::<Letter<'_>>(line).map_err(failed)?.reason.get();
+        let reason: String = serde_json::from_str(stored).map_err(failed)?;
+        let Some(envelopes) = envelopes(&reason) else { return Ok(None) };
+        let Some(reason) = self.encryption.open_reason(self.tenant, envelopes) else {
+            let why = "a dead letter's reason cannot be decrypted with this broker's encryption key";
+            return Err(BrokerError::Invalid(format!("in the queue {queue:?}, {why}")));
+        };
+        Ok(Some(line.replacen(stored, &serde_json::to_string(&reason).map_err(failed)?, 1)))
     }
 
     /// Exports one row of messages or deduplication hashes, skipping offsets before the requested range.

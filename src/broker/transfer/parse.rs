@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::{DateTime, Utc};
 use serde::Deserialize;
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
 
 use super::format::{Counts, HASHES, MESSAGE, PAUSE_REQUIREMENT, REQUIREMENT, Trailer, extend_checksum};
@@ -17,6 +17,7 @@ use super::validate::{self, TRANSACTION_ID_BYTES_MAX};
 use crate::broker::messages::segment::{self, Frame, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
 use crate::ids::IdTimestamps;
 use crate::store::transfer::digests::PartitionNames;
+use crate::store::transfer::kinds::DEAD_LETTER;
 use crate::store::transfer::kinds::{Kind, STAGED};
 use crate::store::transfer::log::Run;
 
@@ -234,6 +235,14 @@ impl<'a> Parser<'a> {
             }
             _ => None,
         };
+        // A move compares the records of both cells, so it must leave a reason in clear as it is.
+        let encrypts_reason = self.validates && (is_encrypted || converted.is_some());
+        let reason = match fields.get("reason").filter(|_| *kind == DEAD_LETTER) {
+            Some(reason) => self.rekeying.convert_reason(decode(reason.get())?, encrypts_reason)?,
+            None => None,
+        };
+        let reason = reason.as_ref().map(to_raw_value).transpose().map_err(|error| error.to_string())?;
+        fields.extend(reason.as_deref().map(|reason| ("reason", reason)));
         fields.remove("encrypted");
         let json = serde_json::to_string(&fields).map_err(|error| error.to_string())?;
         Ok(format!(

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 
 use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::ids::{QueueName, TenantId};
+use crate::store::dead_letters::reasons::{ReasonKey, envelopes};
 
 const KEY_CHECK_OWNER: QueueName<&str> = QueueName { tenant: TenantId::DEFAULT, name: "key check" };
 const OTHER_KEY: &str = "the payloads are encrypted with a key that this broker does not have. Give it the same \
@@ -102,6 +103,25 @@ impl Rekeying<'_> {
             // unreadable before the export, so store it unchanged.
             Err(_) if self.has_key && !self.is_forbidden => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Self::convert`], for a dead letter's reason. `encrypts` says that a reason in clear must be encrypted.
+    pub fn convert_reason(&self, reason: String, encrypts: bool) -> Result<Option<String>, String> {
+        let Some(envelopes) = envelopes(&reason) else {
+            return Ok(encrypts.then(|| self.encryption.stored_reason(true, self.to, reason)));
+        };
+        if self.from == self.to && self.has_key {
+            return Ok(None);
+        }
+        if self.is_forbidden {
+            return Err(OTHER_TENANT.to_owned());
+        }
+        match self.encryption.open_reason(self.from, envelopes) {
+            Some(_) if self.from == self.to => Ok(None),
+            Some(plain) => Ok(Some(self.encryption.stored_reason(true, self.to, plain))),
+            None if self.has_key => Ok(None),
+            None => Err(OTHER_KEY.to_owned()),
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::broker::ack::outcome::Change;
 use crate::broker::ack::{AckPipeline, Release};
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::ids::{GroupId, LeaseId, PartitionId};
@@ -33,6 +34,7 @@ use crate::store::unordered::leases::{LeaseRead, Unacked};
 pub struct Unordered {
     pub store: Store,
     pub ack: AckPipeline,
+    pub encryption: Encryption,
     pub memory: Memory,
     pub activity: Arc<Activity>,
 }

@@ -190,8 +190,16 @@ impl Unordered {
         let Some(segment) = self.segment_of(message, segment).await? else { return Ok(false) };
         let partition = message.key.partition;
         let space = LetterSpace::Reserve(&self.store);
-        let letter = letter_of(space, &segment.source, partition, message.offset(), &message.group_name, reason)
-            .map_err(|error| BrokerError::Failed(error.to_string()))?;
+        let letter = letter_of(
+            space,
+            &self.encryption,
+            &segment.source,
+            partition,
+            message.offset(),
+            &message.group_name,
+            reason,
+        )
+        .map_err(|error| BrokerError::Failed(error.to_string()))?;
         // Waiting for memory while holding some could deadlock with another request that does the same.
         plan.held.push(self.memory.try_take(Purpose::Ack, 2 * letter.payload.len()).ok_or_else(overloaded)?);
         plan.changes.letters.push(FiledLetter { partition, retry_count: message.failures, letter });

@@ -50,7 +50,7 @@ async fn letter_sources(
     let rows = sqlx::query(concat!(
         "SELECT u.ord, s.base_offset, s.created_at, s.payload_bytes, \
            CASE WHEN s.payload_bytes > u.bytes_max THEN ''::bytea ELSE s.frames END AS frames, q.tenant, p.queue_id, \
-           q.name AS queue_name, p.name AS partition_name \
+           q.name AS queue_name, p.name AS partition_name, q.encryption_enabled AS encrypts \
          FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) WITH ORDINALITY AS u (id, log_offset, bytes_max, ord), \
            LATERAL (SELECT * FROM queen.log_partitions WHERE",
         newest!("id", "u.id"),

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::jobs::{JobRow, JobState};
 use crate::ids::{PartitionId, TenantId, TransactionHash};
 use crate::store::dead_letters::original_id;
+use crate::store::dead_letters::reasons::reason_start;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::timers::pending::pending_timers;
 use crate::store::{Store, optional_name};
@@ -160,7 +161,8 @@ macro_rules! dead {
         scan!(
             concat!("queue_name AS at_queue, id::text AS at_key, (extract(epoch FROM failed_at) * 1000000)::bigint AS at_number, id, partition_id, \
              partition_name, log_offset, group_name, transaction_id, substring(payload FOR $7::int) AS payload, failed_at, \
-             coalesce(is_encrypted, true) AS is_encrypted, false AS is_zstd, message_created_at AS created_at, left(reason, 1000) AS error, ", original_id!()),
+             coalesce(is_encrypted, true) AS is_encrypted, false AS is_zstd, message_created_at AS created_at, ",
+                reason_start!("reason", "1000"), " AS error, ", original_id!()),
             concat!(
                 "SELECT * FROM queen.dead_letters WHERE ", $which,
                 " AND (failed_at, id) <= (coalesce($8::timestamptz, 'infinity'), $9::uuid) ORDER BY failed_at DESC, id DESC"

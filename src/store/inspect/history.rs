@@ -44,6 +44,8 @@ pub struct NewEvent {
 /// A delivery or an ack of one message, as read from the message's history.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct MessageEvent {
+    #[sqlx(try_from = "Uuid")]
+    pub tenant: TenantId,
     pub at: DateTime<Utc>,
     pub kind: EventKind,
     pub group_name: String,
@@ -63,23 +65,33 @@ impl Store {
     }
 
     /// Stores delivery and ack events in the message history. Events of queues with history disabled are dropped,
-    /// and so are those of erased messages.
-    pub async fn record_events(&self, broker: &str, mut events: Vec<NewEvent>) -> StoreResult<()> {
+    /// and so are those of erased messages. `stored_reason` is told whether the queue encrypts.
+    pub async fn record_events(
+        &self,
+        broker: &str,
+        mut events: Vec<NewEvent>,
+        stored_reason: impl Fn(bool, TenantId, String) -> String,
+    ) -> StoreResult<()> {
         let mut partitions: Vec<i64> = events.iter().map(|event| event.partition.0).collect();
         partitions.sort_unstable();
         partitions.dedup();
-        let kept: Vec<(i64, DateTime<Utc>, Option<i32>)> = sqlx::query_as(
-            "SELECT u.id, clock_timestamp(), (SELECT q.history_seconds FROM queen.queues q \
-               WHERE q.id = (SELECT p.queue_id FROM queen.log_partitions p WHERE p.id = u.id)) FROM unnest($1::bigint[]) AS u (id)",
+        let kept: Vec<(i64, DateTime<Utc>, Option<i32>, bool, Uuid)> = sqlx::query_as(
+            "SELECT u.id, clock_timestamp(), q.* FROM unnest($1::bigint[]) AS u (id), \
+               LATERAL (SELECT history_seconds, encryption_enabled, tenant FROM queen.queues \
+                 WHERE id = (SELECT p.queue_id FROM queen.log_partitions p WHERE p.id = u.id) OFFSET 0) q",
         )
         .bind(&partitions)
         .fetch_all(&self.pool)
         .timed("message history")
         .await?;
         // Events have the broker's time, and erasures the database's. A slow response makes events seem older, which is safe.
-        let clock_offset = kept.last().map_or(TimeDelta::zero(), |(_, now, _)| *now - Utc::now());
-        let kept: std::collections::HashMap<_, _> = kept.into_iter().map(|(id, _, seconds)| (id, seconds)).collect();
-        let seconds = |event: &NewEvent| kept.get(&event.partition.0).copied().flatten();
+        let clock_offset = kept.last().map_or(TimeDelta::zero(), |(_, now, ..)| *now - Utc::now());
+        let kept: std::collections::HashMap<_, _> = kept.into_iter().map(|queue| (queue.0, queue)).collect();
+        let seconds = |event: &NewEvent| kept.get(&event.partition.0).and_then(|(_, _, seconds, ..)| *seconds);
+        let reason = |event: &NewEvent| {
+            let (.., encrypts, tenant) = kept.get(&event.partition.0)?;
+            Some(stored_reason(*encrypts, TenantId(*tenant), storable(event.reason.as_deref()?)))
+        };
         events.retain(|event| seconds(event).is_some());
         if events.is_empty() {
             return Ok(());
@@ -102,7 +114,7 @@ impl Store {
         .bind(column(&events, |event| storable(&event.group)))
         .bind(column(&events, |event| event.lease.map(|lease| lease.0)))
         .bind(column(&events, |event| event.by.as_deref().map(storable)))
-        .bind(column(&events, |event| event.reason.as_deref().map(storable)))
+        .bind(column(&events, reason))
         .bind(broker)
         .bind(&partitions)
         .bind(events.iter().map(|event| event.at + clock_offset).min())
@@ -120,7 +132,8 @@ impl Store {
         hash: [u8; 16],
         limit: i64,
     ) -> StoreResult<Vec<MessageEvent>> {
-        let sql = "SELECT at, kind, group_name, lease, actor, broker, reason FROM queen.message_events \
+        let sql = "SELECT at, kind, group_name, lease, actor, broker, reason, tenant FROM queen.message_events, \
+                     (SELECT tenant FROM queen.queues WHERE id = (SELECT queue_id FROM queen.log_partitions WHERE id = $1 LIMIT 1) OFFSET 0) q \
                    WHERE partition_id = $1 AND hash = $2 ORDER BY at DESC LIMIT $3";
         sqlx::query_as(sql)
             .bind(partition.0)

@@ -5,6 +5,7 @@ use chrono::{DateTime, Utc};
 use sqlx::{FromRow, Row};
 
 use crate::ids::{Offset, PartitionId, TenantId, TransactionHash};
+use crate::store::dead_letters::reasons::{self, ReasonKey, reason_start};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::hashes::first_since;
 use crate::store::messages::segments::Span;
@@ -106,6 +107,8 @@ pub struct LetterSnapshot {
 /// A consumer group's dead letter of a message.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct GroupFailure {
+    #[sqlx(try_from = "uuid::Uuid")]
+    tenant: TenantId,
     pub group_name: String,
     /// The start of the error message.
     pub reason: String,
@@ -134,16 +137,25 @@ macro_rules! select_runs {
 
 impl Store {
     /// The newest dead letter that each group has for the message at this offset.
-    pub async fn group_failures(&self, partition: PartitionId, offset: Offset) -> StoreResult<Vec<GroupFailure>> {
-        sqlx::query_as(
-            "SELECT DISTINCT ON (group_name) group_name, left(reason, 300) AS reason, retry_count FROM queen.dead_letters \
+    pub async fn group_failures(
+        &self,
+        key: &dyn ReasonKey,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> StoreResult<Vec<GroupFailure>> {
+        let mut failures: Vec<GroupFailure> = sqlx::query_as(concat!(
+            "SELECT DISTINCT ON (group_name) tenant, group_name, ",
+            reason_start!("reason", "300"),
+            " AS reason, retry_count FROM queen.dead_letters \
              WHERE partition_id = $1 AND log_offset = $2 ORDER BY group_name, failed_at DESC, id DESC",
-        )
+        ))
         .bind(partition.0)
         .bind(offset.0)
         .fetch_all(&self.pool)
         .timed("finding a dead letter")
-        .await
+        .await?;
+        failures.iter_mut().for_each(|failure| reasons::open_start(key, failure.tenant, &mut failure.reason, 300));
+        Ok(failures)
     }
 
     /// The newest dead letter of one message, from any group.

@@ -57,7 +57,10 @@ impl Store {
 
     /// Reads messages that `queen.ack` marked as dead letters, except those that another broker has already handled.
     pub async fn read_staged_letters(&self, ids: &[Uuid]) -> StoreResult<Vec<StagedLetter>> {
-        let query = sqlx::query_as("SELECT * FROM queen.staged_letters WHERE id = ANY ($1) ORDER BY id").bind(ids);
+        let query = sqlx::query_as(
+            "SELECT s.*, coalesce((SELECT encryption_enabled FROM queen.queues WHERE id = s.queue_id), false) AS encrypts \
+             FROM queen.staged_letters s WHERE id = ANY ($1) ORDER BY id",
+        ).bind(ids);
         query.fetch_all(&self.pool).timed("filing dead letters").await
     }
 

@@ -2,4 +2,6 @@
 
 mod encryption;
 mod headers;
+mod missing_keys;
 mod order;
+mod reasons;

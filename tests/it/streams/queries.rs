@@ -122,7 +122,12 @@ async fn the_state_of_an_encrypted_queue_is_encrypted() {
     assert_eq!(shard.state(&broker, json!({ "ripe_at_or_before": 5 })).await, json!([["k", value]]));
     let other = with_key("cd").await;
     assert!(
-        other.post_json("/streams/v1/state/get", &shard.body(json!({}))).await.expect(500).text.contains("encrypted")
+        other
+            .post_json("/streams/v1/state/get", &shard.body(json!({})))
+            .await
+            .expect(503)
+            .text
+            .contains("encryption key")
     );
     other.stop().await;
     broker.stop().await;

@@ -57,8 +57,8 @@ async fn failing_timers_are_postponed_and_dead_lettered_together() {
     let mut failing = timers(60);
     failing.iter_mut().enumerate().for_each(|(nth, timer)| timer["partition"] = json!(format!("p{}", nth % 7)));
     call(&broker, &failing).await;
-    // This broker has no key.
-    broker.configure("q", json!({ "encryptionEnabled": true })).await;
+    // The payloads cannot be decompressed.
+    broker.db.execute("UPDATE queen.timers SET is_zstd = true").await;
     let db = &broker.db;
     db.execute("UPDATE queen.timers SET attempts = 3, fire_at = now()").await;
     eventually(PATIENCE, async || count(db, "SELECT count(*) FROM queen.timers WHERE attempts = 4").await == 60).await;

@@ -48,8 +48,8 @@ async fn headers_come_with_every_message_of_a_timer_and_with_its_dead_letter() {
     assert_eq!(db.row_counts().await["timers"], 0);
 
     call(&broker, &[with_headers("k", 600_000, headers.clone())]).await;
-    // This broker has no key, so it cannot store the message.
-    broker.configure("q", json!({ "encryptionEnabled": true })).await;
+    // The payload cannot be decompressed, so the message cannot be stored.
+    db.execute("UPDATE queen.timers SET is_zstd = true").await;
     db.execute("UPDATE queen.timers SET attempts = 4, fire_at = now()").await;
     eventually(PATIENCE, async || peek(&broker, "k").await["found"] == false).await;
     assert_eq!(broker.get("/api/v1/dlq?queue=q").await.expect(200).json()["messages"][0]["headers"], headers);

@@ -160,12 +160,12 @@ async fn timers_commit_with_a_transaction_or_not_at_all() {
 async fn a_message_that_cannot_be_stored_becomes_a_dead_letter() {
     let broker = TestBroker::start().await;
     call(&broker, &[schedule("k", 60_000)]).await;
-    // This broker has no key.
-    broker.configure("q", json!({ "encryptionEnabled": true })).await;
+    // The payload cannot be decompressed.
+    broker.db.execute("UPDATE queen.timers SET is_zstd = true").await;
     let due = "UPDATE queen.timers SET fire_at = now()";
     broker.db.execute(due).await;
     eventually(PATIENCE, async || peek(&broker, "k").await["attempts"].as_i64() >= Some(1)).await;
-    assert!(peek(&broker, "k").await["lastError"].as_str().unwrap().contains("REGENT_ENCRYPTION_KEY"));
+    assert!(peek(&broker, "k").await["lastError"].as_str().unwrap().contains("Unknown frame descriptor"));
     broker.db.execute("UPDATE queen.timers SET attempts = 4, fire_at = now()").await;
     eventually(PATIENCE, async || peek(&broker, "k").await["found"] == false).await;
     let letters = broker.get("/api/v1/dlq?queue=q").await.expect(200).json();
@@ -175,6 +175,8 @@ async fn a_message_that_cannot_be_stored_becomes_a_dead_letter() {
         (&json!("__timer__"), &json!("txn k")),
         "{letters}"
     );
+    // This broker has no key.
+    broker.configure("q", json!({ "encryptionEnabled": true })).await;
     let refused = json!({ "operations": [schedule("l", 1)] });
     broker.post_json("/api/v1/timers", &refused).await.expect(400);
 }

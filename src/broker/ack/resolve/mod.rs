@@ -132,8 +132,8 @@ impl Settler {
         // Report exhausted memory like an exhausted pool, so that the client can retry the ack.
         let read = self.statements.letter_source(partition, at).await?.map_err(|_| StoreError::no_connection())?;
         let Some((source, held)) = read else { return Ok(None) };
-        let letter =
-            letter_of(LetterSpace::Reserve(&self.statements.store), &source, partition, at, group_name, reason)?;
+        let space = LetterSpace::Reserve(&self.statements.store);
+        let letter = letter_of(space, &self.sealer.encryption, &source, partition, at, group_name, reason)?;
         Ok(Some((letter, held)))
     }
 

@@ -12,6 +12,7 @@ use super::decision::{AckStatus, Effect, Location, Position, ResolvedItem, Retry
 use super::resolver::Resolver;
 use crate::broker::ack::item::{AckItem, Release};
 use crate::broker::ack::last_errors;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::ack::cursors::{CursorRow, CursorWrite, NotBefore};
@@ -155,6 +156,7 @@ pub enum LetterSpace<'a> {
 /// Builds the dead letter for the message at offset `at`, which must be in the segment of `source`.
 pub fn letter_of(
     space: LetterSpace<'_>,
+    encryption: &Encryption,
     source: &LetterSource,
     partition: PartitionId,
     at: Offset,
@@ -173,7 +175,7 @@ pub fn letter_of(
         transaction_id: frame.transaction_text().into_owned(),
         payload: frame.payload.to_vec(),
         is_encrypted: frame.encrypted,
-        reason: storable(reason),
+        reason: encryption.stored_reason(source.encrypts || frame.encrypted, source.tenant, storable(reason)),
         message_created_at: source.created_at,
         headers: frame.headers.map(str::to_owned),
     })?;

@@ -75,12 +75,19 @@ impl Receipts {
         held: &Held,
         activity: &Activity,
     ) -> BrokerResult<u64> {
+        let missing_key = |queue: &Queue| {
+            self.encryption.report_missing_key(queue.qualified_name());
+            BrokerError::MissingKey
+        };
+        if target.options.encryption_enabled && !self.encryption.has_key() {
+            return Err(missing_key(target));
+        }
         let mut entries = Vec::with_capacity(messages.len());
         for message in messages {
             let Leased { queue, group, range, offset, frame, .. } = message;
             let Received { attributes, sent_ms, receives, first_received_ms, .. } = message.received();
             let payload = self.encryption.plain(frame.encrypted, queue.qualified_name(), frame.payload);
-            let payload = payload.map_err(|error| BrokerError::Failed(error.to_string()))?;
+            let payload = payload.map_err(|_| missing_key(queue))?;
             let (id, transaction_id, envelope) = match how {
                 Forwarding::AsNew => (Uuid::now_v7(), None, Envelope { attributes, ..Envelope::default() }),
                 Forwarding::Redrive => {

@@ -30,7 +30,7 @@ async fn what_happens_to_keys_locks_and_timers_is_counted() {
     // Neither can be worked off: timers are paused, and somebody has the row of the key.
     post("system/kv-timers", json!({ "timersFire": false })).await;
     let timer = |queue| json!({ "op": "schedule", "queue": queue, "timerKey": "k", "delayMs": -100_000, "txn": "t", "payload": "MQ==" });
-    post("timers", json!([timer("q"), timer("sealed")])).await;
+    post("timers", json!([timer("q"), timer("damaged")])).await;
     let mut holder = db.pool.begin().await.unwrap();
     sqlx::query("SELECT FROM queen.kv FOR KEY SHARE").execute(&mut *holder).await.unwrap();
     db.execute("UPDATE queen.kv SET expires_at = now() - interval '1000 s' WHERE ns = 'n'").await;
@@ -47,8 +47,7 @@ async fn what_happens_to_keys_locks_and_timers_is_counted() {
     shows(client, &overdue).await;
 
     holder.rollback().await.unwrap();
-    // This broker has no key.
-    client.configure("sealed", json!({ "encryptionEnabled": true })).await;
+    db.execute("UPDATE queen.timers SET is_zstd = true WHERE queue = 'damaged'").await;
     post("system/kv-timers", json!({ "timersFire": true })).await;
     let nothing = json!({ "maxRows": 0, "maxTimers": 0 }).to_string();
     client.try_send(Method::PUT, "/api/v1/system/kv-timers/quotas/default", Some(nothing.into())).await.unwrap();
