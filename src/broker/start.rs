@@ -133,8 +133,13 @@ impl Broker {
         let writing =
             WriteContext { zstd_level: i32::from(config.push.zstd_level), cache: cache.clone(), dedup: dedup.clone() };
         let destinations = Destinations::new(&store, &queues);
-        let unordered =
-            Unordered { store: store.clone(), ack: ack.clone(), memory: memory.clone(), activity: activity.clone() };
+        let unordered = Unordered {
+            store: store.clone(),
+            ack: ack.clone(),
+            encryption: encryption.clone(),
+            memory: memory.clone(),
+            activity: activity.clone(),
+        };
         let receipts = Receipts::new(&unordered, &announcer, &writing, &encryption, waiting_max);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
@@ -284,6 +289,7 @@ impl Broker {
             store: store.clone(),
             ready: ready.clone(),
             reads: reads.clone(),
+            encryption: encryption.clone(),
             memory: memory.clone(),
             grants: grants.clone(),
             setbacks: SetbackReads::over(&store, config.pop.pop_workers, waiting_max),
@@ -331,7 +337,7 @@ impl Broker {
             stop,
             subscription_default: config.pop.subscription_mode_default,
         };
-        let history = MessageHistory::new(store.clone(), &config.server_id);
+        let history = MessageHistory::new(store.clone(), encryption.clone(), &config.server_id);
         let jobs = Jobs {
             store: store.clone(),
             inspection: inspection.clone(),
@@ -342,7 +348,8 @@ impl Broker {
             activity: activity.clone(),
         };
         let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
-        let problems = Problems::new(&store, inspection.statistics(), &maintenance, &limits, &spool, &peers);
+        let problems =
+            Problems::new(&store, inspection.statistics(), &maintenance, &limits, &spool, &peers, &encryption);
         let console =
             Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone(), problems.clone());
         let transfers = Transfers {

@@ -137,13 +137,14 @@ impl Jobs {
                 continue;
             };
             let space = LetterSpace::Reserve(&self.store);
-            let letter = match letter_of(space, source, row.partition, row.offset, &row.group_name, reason) {
-                Err(StoreError::Refused { .. }) => {
-                    report.skip(DISK_FULL);
-                    continue;
-                }
-                letter => letter?,
-            };
+            let letter =
+                match letter_of(space, &self.encryption, source, row.partition, row.offset, &row.group_name, reason) {
+                    Err(StoreError::Refused { .. }) => {
+                        report.skip(DISK_FULL);
+                        continue;
+                    }
+                    letter => letter?,
+                };
             bytes += letter.bytes();
             // A dead letter's retry count omits its last attempt.
             let retry_count = (row.failures - i32::from(row.lease_id.is_none())).max(0);

@@ -52,7 +52,12 @@ impl StagedWork {
         }
         // One page at a time, so that many dead letters do not hold up pushes and acks.
         if let Some(after) = state.letters_after.or(has_dead_letters.then_some(Uuid::nil())) {
-            let letters = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+            let letters = StagedLetters {
+                store: &self.store,
+                encryption: &self.encryption,
+                memory: &self.memory,
+                activity: &self.activity,
+            };
             state.letters_after = letters.store_page(None, None, after).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "could not store the dead letters from queen.ack; will retry");
                 None
