@@ -2,11 +2,13 @@
 //! letters by reason. Every read is bounded, and none is on a hot path.
 
 use chrono::{DateTime, Utc};
+use futures_util::TryStreamExt;
 use uuid::Uuid;
 
 use crate::ids::{PartitionId, QueueId, TenantId, TransactionHash};
 use crate::store::catalog::pauses::{Pause, pause_columns};
 use crate::store::catalog::positions::{position_of, unfinished};
+use crate::store::dead_letters::reasons::{self, ReasonKey, Search, reason_start};
 use crate::store::dead_letters::{letters_in, original_id};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::spellings::text_pattern;
@@ -14,7 +16,7 @@ use crate::store::inspect::waits::limited_cursor;
 use crate::store::{Store, optional_name};
 
 /// Dead letters are grouped by their error message, of which only this many leading characters are compared.
-pub(in crate::store) const REASON_CHARS: i32 = 500;
+pub const REASON_CHARS: i32 = 500;
 
 /// A queue with its periodically computed statistics. `is_known` is false until they have first been computed.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -92,6 +94,9 @@ pub struct LetterReason {
     pub queue_name: String,
     pub group_name: String,
     pub reason: String,
+    /// If the reason is encrypted, the start of its stored form.
+    #[sqlx(skip)]
+    pub sealed_start: Option<String>,
     pub hour: DateTime<Utc>,
     pub letters: i64,
     pub latest: DateTime<Utc>,
@@ -378,12 +383,29 @@ impl Store {
 
     /// Counts the newest `sample` dead letters by queue, group, error message and hour. `filter.text` is applied only
     /// to that sample, so that searching for a rare text does not scan all dead letters.
-    pub async fn letter_reasons(&self, filter: &ReasonFilter, sample: i64) -> StoreResult<Vec<LetterReason>> {
+    pub async fn letter_reasons(
+        &self,
+        key: &dyn ReasonKey,
+        filter: &ReasonFilter,
+        sample: i64,
+    ) -> StoreResult<Vec<LetterReason>> {
+        let (pattern, chars) = (text_pattern(&filter.text), REASON_CHARS as usize);
+        let search = Search::new(key, filter.tenant, pattern.as_deref());
+        // Each row is shortened as it arrives, because a search reads encrypted reasons whole.
+        let open = |row: LetterReason| {
+            let sealed_start = reasons::envelopes(&row.reason).map(|_| reasons::start(&row.reason, chars).to_owned());
+            let found = search.matching(row.reason, chars);
+            std::future::ready(found.map(|found| found.map(|reason| LetterReason { reason, sealed_start, ..row })))
+        };
         sqlx::query_as(concat!(
             "SELECT d.queue_name, d.group_name, d.reason, date_trunc('hour', d.failed_at, 'UTC') AS hour, \
                count(*) AS letters, max(d.failed_at) AS latest FROM (",
             letters_like!(
-                "d.queue_name, d.group_name, left(d.reason, $5) AS reason, d.reason AS full_reason, d.failed_at",
+                concat!(
+                    "d.queue_name, d.group_name, ",
+                    reason_start!("d.reason", "$5", "$7"),
+                    " AS reason, d.reason AS full_reason, d.failed_at"
+                ),
                 "AND d.failed_at < coalesce($8::timestamptz, 'infinity') ORDER BY d.failed_at DESC, d.id DESC LIMIT $6"
             ),
             ") d WHERE $7::text IS NULL OR d.full_reason ~ $7 GROUP BY 1, 2, 3, 4 ORDER BY 6 DESC"
@@ -394,10 +416,12 @@ impl Store {
         .bind(filter.since)
         .bind(REASON_CHARS)
         .bind(sample)
-        .bind(text_pattern(&filter.text))
+        .bind(pattern.as_deref().map(reasons::or_sealed))
         .bind(filter.before)
         .bind(&filter.partitions)
-        .fetch_all(&self.pool)
+        .fetch(&self.pool)
+        .try_filter_map(open)
+        .try_collect::<Vec<_>>()
         .timed("sampling dead letters")
         .await
     }
@@ -410,15 +434,17 @@ impl Store {
         now: DateTime<Utc>,
         sample: i64,
     ) -> StoreResult<Vec<LetterBurst>> {
-        sqlx::query_as(
+        sqlx::query_as(concat!(
             "SELECT d.queue_name, d.group_name, d.reason, \
                greatest(floor(extract(epoch FROM $2 - d.failed_at) / 3600), 0)::bigint AS hours_ago, \
                count(*) AS letters, max(d.failed_at) AS latest \
-             FROM (SELECT d.queue_name, d.group_name, left(d.reason, $3) AS reason, d.failed_at FROM queen.dead_letters d \
+             FROM (SELECT d.queue_name, d.group_name, ",
+            reason_start!("d.reason", "$3"),
+            " AS reason, d.failed_at FROM queen.dead_letters d \
                WHERE d.tenant = $1 AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
                ORDER BY d.failed_at DESC, d.id DESC LIMIT $4) d \
              GROUP BY 1, 2, 3, 4 ORDER BY latest DESC",
-        )
+        ))
         .bind(tenant.0)
         .bind(now)
         .bind(REASON_CHARS)
@@ -437,8 +463,9 @@ impl Store {
     ) -> StoreResult<Vec<LetterLine>> {
         sqlx::query_as(letters_like!(
             concat!(
-                "d.id, d.partition_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, \
-                 left(d.reason, $5) AS reason, d.retry_count, d.failed_at, ",
+                "d.id, d.partition_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, ",
+                reason_start!("d.reason", "$5"),
+                " AS reason, d.retry_count, d.failed_at, ",
                 original_id!()
             ),
             "AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) AND d.failed_at < coalesce($10::timestamptz, 'infinity') \
@@ -451,7 +478,7 @@ impl Store {
         .bind(REASON_CHARS)
         .bind(reasons)
         .bind(limit)
-        .bind(text_pattern(&filter.text))
+        .bind(text_pattern(&filter.text).map(|pattern| reasons::or_sealed(&pattern)))
         .bind(&filter.partitions)
         .bind(filter.before)
         .fetch_all(&self.pool)

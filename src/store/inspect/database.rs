@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::ids::{QueueId, TenantId};
 use crate::store::catalog::columns::partition_created_at;
 use crate::store::catalog::queues::QueueFilter;
+use crate::store::dead_letters::reasons::reason_start;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, optional_name};
 
@@ -140,10 +141,12 @@ impl Store {
 
     /// The newest dead letters of a queue.
     pub async fn letter_samples(&self, queue: QueueId, limit: i64) -> StoreResult<Vec<LetterSample>> {
-        sqlx::query_as(
-            "SELECT left(reason, 4096) AS reason, group_name, retry_count, failed_at, octet_length(payload) AS bytes \
+        sqlx::query_as(concat!(
+            "SELECT ",
+            reason_start!("reason", "4096"),
+            " AS reason, group_name, retry_count, failed_at, octet_length(payload) AS bytes \
              FROM queen.dead_letters WHERE queue_id = $1 ORDER BY failed_at DESC, id DESC LIMIT $2",
-        )
+        ))
         .bind(queue.0)
         .bind(limit)
         .fetch_all(&self.pool)
@@ -161,15 +164,15 @@ impl Store {
         .await
     }
 
-    /// Returns the most frequent error messages among the tenant's newest `sample` dead letters, with their counts.
-    pub async fn top_reasons(&self, tenant: TenantId, sample: i64, limit: i64) -> StoreResult<Vec<(String, i64)>> {
-        sqlx::query_as(
-            "SELECT d.reason, count(*) FROM (SELECT left(reason, 200) AS reason FROM queen.dead_letters \
-               WHERE tenant = $3 ORDER BY failed_at DESC, id DESC LIMIT $1) d \
-             GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $2",
-        )
+    /// Returns the start of each stored reason among the tenant's newest `sample` dead letters, with its count.
+    pub async fn count_reasons(&self, tenant: TenantId, sample: i64, chars: i32) -> StoreResult<Vec<(String, i64)>> {
+        sqlx::query_as(concat!(
+            "SELECT d.reason, count(*) FROM (SELECT ",
+            reason_start!("reason", "$2"),
+            " AS reason FROM queen.dead_letters WHERE tenant = $3 ORDER BY failed_at DESC, id DESC LIMIT $1) d GROUP BY 1",
+        ))
         .bind(sample)
-        .bind(limit)
+        .bind(chars)
         .bind(tenant.0)
         .fetch_all(&self.pool)
         .timed("sampling dead letters")

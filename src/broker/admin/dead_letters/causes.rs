@@ -11,8 +11,9 @@ use super::DeadLetters;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueName, TenantId};
 pub use crate::store::admin::letter_jobs::LetterSelection;
+use crate::store::dead_letters::reasons::open_start;
 pub use crate::store::inspect::console::LetterLine;
-use crate::store::inspect::console::{LetterReason, ReasonFilter};
+use crate::store::inspect::console::{LetterReason, REASON_CHARS, ReasonFilter};
 
 /// Causes are computed from at most this many of the newest dead letters.
 pub const SAMPLE: i64 = 20_000;
@@ -52,7 +53,7 @@ impl DeadLetters {
     /// Returns the causes of the newest [`SAMPLE`] dead letters, most frequent first.
     pub async fn causes(&self, choice: &LetterSelection) -> BrokerResult<Vec<Cause>> {
         let Some(filter) = self.filter_of(choice).await? else { return Ok(Vec::new()) };
-        let rows = self.store.letter_reasons(&filter, SAMPLE).await?;
+        let rows = self.store.letter_reasons(&self.encryption, &filter, SAMPLE).await?;
         // Normalizing thousands of distinct reasons is slow, so it must not block an async worker thread.
         let causes = tokio::task::spawn_blocking(move || group_by_cause(rows)).await;
         let mut causes = causes.map_err(|error| BrokerError::Failed(error.to_string()))?;
@@ -93,7 +94,11 @@ impl DeadLetters {
     /// Returns the newest dead letters that match `choice`.
     pub async fn newest_of(&self, choice: &LetterSelection, limit: i64) -> BrokerResult<Vec<LetterLine>> {
         let Some((filter, reasons)) = self.reasons_of(choice).await? else { return Ok(Vec::new()) };
-        Ok(self.store.newest_with_reasons(&filter, &reasons, limit).await?)
+        let mut lines = self.store.newest_with_reasons(&filter, &reasons, limit).await?;
+        for line in &mut lines {
+            open_start(&self.encryption, choice.tenant, &mut line.reason, REASON_CHARS as usize);
+        }
+        Ok(lines)
     }
 
     /// Deletes the dead letters with these ids, ignoring ids that no longer exist.
@@ -129,7 +134,7 @@ fn group_by_cause(rows: Vec<LetterReason>) -> Vec<Cause> {
         cause.latest = cause.latest.max(row.latest);
         let hours = cause.by_queue_and_group.entry((row.queue_name, row.group_name)).or_default();
         *hours.entry(row.hour).or_default() += row.letters;
-        cause.reasons.insert(row.reason);
+        cause.reasons.insert(row.sealed_start.unwrap_or(row.reason));
     }
     let mut causes: Vec<Cause> = causes.into_values().collect();
     causes.sort_by(|a, b| b.letters.cmp(&a.letters).then_with(|| a.text.cmp(&b.text)));
@@ -221,6 +226,7 @@ mod tests {
             queue_name: queue.into(),
             group_name: "g".into(),
             reason: reason.into(),
+            sealed_start: None,
             hour: hour(nth),
             letters,
             latest: hour(nth),
