@@ -23,7 +23,7 @@ use crate::broker::statistics::counters::Activity;
 use crate::ids::{IdSpace, Offset, PartitionId, QueueId, QueueName, TenantId, escaped_len};
 use crate::store::Store;
 use crate::store::database::row_meter;
-use crate::store::dead_letters::{DeadLetter, LetterFilter, LetterPage};
+use crate::store::dead_letters::{DeadLetter, LetterFilter, LetterPage, reasons};
 
 pub const LIST_ROWS_MAX: i64 = 10_000;
 /// A listing stops after this many bytes of payloads, reasons and names. It always returns at least one row.
@@ -174,6 +174,9 @@ pub enum ReplayError {
     /// The write failed permanently, and nothing was stored.
     #[error("dlq move failed: {0}")]
     Refused(String),
+    /// Only a broker with the queue's encryption key can move the dead letter. Nothing was stored.
+    #[error("dlq move failed: {}", BrokerError::MissingKey)]
+    MissingKey,
     /// The write failed with a transient error, and nothing was stored.
     #[error("dlq move failed: {0}")]
     Transient(String),
@@ -190,7 +193,7 @@ pub struct DeadLetters {
     store: Store,
     queues: QueueDirectory,
     fusion: PushFusion,
-    encryption: Encryption,
+    pub(super) encryption: Encryption,
     spool: Spool,
     activity: Arc<Activity>,
     memory: Memory,
@@ -216,7 +219,12 @@ impl DeadLetters {
 
     /// The dead letters that applications have committed with `queen.ack`, and that no broker has stored yet.
     pub(super) fn staged(&self) -> StagedLetters<'_> {
-        StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity }
+        StagedLetters {
+            store: &self.store,
+            encryption: &self.encryption,
+            memory: &self.memory,
+            activity: &self.activity,
+        }
     }
 
     /// Returns one page of dead letters, newest first. The page ends early if it reaches the byte limit.
@@ -272,7 +280,8 @@ impl DeadLetters {
         Ok(Some(self.store.partitions_with_letters(tenant, queue, name).await?))
     }
 
-    fn listed(&self, row: DeadLetter) -> ListedLetter {
+    fn listed(&self, mut row: DeadLetter) -> ListedLetter {
+        reasons::open(&self.encryption, row.tenant, &mut row.reason);
         let queue = QueueName { tenant: row.tenant, name: row.queue_name.as_str() };
         let opened = self.encryption.open_if(row.is_encrypted, queue, &row.payload);
         let was_encrypted = opened.is_some();

@@ -19,8 +19,9 @@ use super::dead_letters::causes::{cause_of, is_chosen};
 use super::dead_letters::{DeadLetters, Destination, LetterSelector, ReplayError, ReplayResult};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::spool::Spool;
-use crate::ids::TenantId;
+use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
+use crate::store::admin::letter_jobs::ScannedLetter;
 pub use crate::store::admin::letter_jobs::{JobAction, JobId, JobSpec, JobState, LetterJob};
 
 /// The number of dead letters that a bulk replay or delete job reads per step.
@@ -117,11 +118,18 @@ impl LetterJobs {
                 job.done += job.in_hand.len() as i64;
             }
         }
-        let mut page = self.store.letters_after(&job, STEP_LETTERS).await?;
+        let mut page = self.store.letters_after(&self.letters.encryption, &job, STEP_LETTERS).await?;
+        let choice = &job.order.choice;
+        let is_selected = |letter: &ScannedLetter| {
+            letter.reason.as_ref().is_some_and(|reason| is_chosen(&cause_of(reason), &choice.causes))
+        };
+        // Only a broker with the key can tell whether the filter selects such a letter. It will repeat this step.
+        if let Some(letter) = page.iter().find(|letter| letter.is_unreadable && !is_selected(letter)) {
+            self.letters.encryption.report_missing_key(QueueName { tenant: choice.tenant, name: &letter.queue_name });
+            return Err(BrokerError::MissingKey);
+        }
         (job.after_at, job.after_id) = page.last().map(|last| (last.failed_at, last.id)).unzip();
-        page.retain(|letter| {
-            letter.reason.as_ref().is_some_and(|reason| is_chosen(&cause_of(reason), &job.order.choice.causes))
-        });
+        page.retain(is_selected);
         let is_counting = job.state == JobState::Counting;
         if is_counting {
             job.total += page.len() as i64;
@@ -175,6 +183,7 @@ impl LetterJobs {
                 },
                 Err(ReplayError::Gone) => Outcome::Done,
                 Err(ReplayError::Transient(why)) => return Err(BrokerError::Failed(why)),
+                Err(ReplayError::MissingKey) => return Err(BrokerError::MissingKey),
                 Err(ReplayError::Unknown(_)) => return Err(BrokerError::OutcomeUnknown),
                 Err(ReplayError::Broker(BrokerError::Invalid(why) | BrokerError::Failed(why))) => Outcome::Failed(why),
                 Err(ReplayError::Broker(error @ BrokerError::Limited { .. })) => Outcome::Failed(error.to_string()),

@@ -9,7 +9,8 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::dead_letters::letters_in;
-use crate::store::error::{StoreResult, Timed};
+use crate::store::dead_letters::reasons::{ReasonKey, Search, or_sealed, reason_start};
+use crate::store::error::{During, StoreResult, Timed};
 use crate::store::inspect::console::REASON_CHARS;
 use crate::store::inspect::spellings::text_pattern;
 use crate::store::tenant_states::tenant_works;
@@ -110,6 +111,10 @@ pub struct ScannedLetter {
     pub partition_id: i64,
     /// The dead letter's error message, or `None` if the job's filter on group, partition, ids or text excludes it.
     pub reason: Option<String>,
+    pub queue_name: String,
+    /// Whether the error message is encrypted with a key that this broker lacks.
+    #[sqlx(skip)]
+    pub is_unreadable: bool,
 }
 
 /// The columns of `queen.letter_jobs`. A prepared `SELECT *` would fail once a later migration adds a column.
@@ -131,9 +136,11 @@ macro_rules! letters_after {
     };
     ($table:expr, $which:literal, $range:literal) => {
         concat!(
-            "SELECT d.id, d.failed_at, d.partition_id, CASE WHEN ($3::text IS NULL OR d.group_name = $3) \
+            "SELECT d.id, d.failed_at, d.partition_id, d.queue_name, CASE WHEN ($3::text IS NULL OR d.group_name = $3) \
                  AND (cardinality($4::uuid[]) = 0 OR d.id = ANY ($4)) AND ($10::text IS NULL OR d.reason ~ $10) \
-                 AND ($11::text IS NULL OR d.partition_name = $11) THEN left(d.reason, $5) END AS reason FROM ",
+                 AND ($11::text IS NULL OR d.partition_name = $11) THEN ",
+            reason_start!("d.reason", "$5", "$10"),
+            " END AS reason FROM ",
             $table,
             " d WHERE ",
             $which,
@@ -245,7 +252,12 @@ impl Store {
 
     /// Reads the job's next dead letters, oldest first. Dead letters that are newer than the job are excluded, so that
     /// a message which fails again is not replayed forever.
-    pub async fn letters_after(&self, job: &LetterJob, limit: i64) -> StoreResult<Vec<ScannedLetter>> {
+    pub async fn letters_after(
+        &self,
+        key: &dyn ReasonKey,
+        job: &LetterJob,
+        limit: i64,
+    ) -> StoreResult<Vec<ScannedLetter>> {
         let choice = &job.order.choice;
         let partitions = self.partitions_to_sort(choice).await?;
         let (before_cutoff, in_future) = match choice.queue {
@@ -256,14 +268,14 @@ impl Store {
             ),
             None => letters_after!("queen.dead_letters", "d.tenant = $1 AND $2::text IS NULL"),
         };
-        let page = self.scan_letters(before_cutoff, job, partitions.as_deref(), limit).await?;
+        let page = self.scan_letters(before_cutoff, key, job, partitions.as_deref(), limit).await?;
         // Only a job without a `before` filter has its cutoff after its start, by one microsecond.
         let has_before_filter = choice.before.is_some_and(|before| before <= job.created_at);
         if !page.is_empty() || has_before_filter {
             return Ok(page);
         }
         // A time in the future comes from a clock that was ahead, so these dead letters are older than the job too.
-        self.scan_letters(in_future, job, partitions.as_deref(), limit).await
+        self.scan_letters(in_future, key, job, partitions.as_deref(), limit).await
     }
 
     /// Returns the selected partitions, unless all are selected or they have too many dead letters to sort.
@@ -279,12 +291,14 @@ impl Store {
     async fn scan_letters(
         &self,
         sql: &'static str,
+        key: &dyn ReasonKey,
         job: &LetterJob,
         partitions: Option<&[i64]>,
         limit: i64,
     ) -> StoreResult<Vec<ScannedLetter>> {
         let choice = &job.order.choice;
-        sqlx::query_as(sql)
+        let pattern = text_pattern(&choice.text);
+        let mut letters: Vec<ScannedLetter> = sqlx::query_as(sql)
             .bind(choice.tenant.0)
             .bind(&choice.queue)
             .bind(&choice.group)
@@ -294,12 +308,19 @@ impl Store {
             .bind(job.after_id.unwrap_or_default())
             .bind(choice.before)
             .bind(limit)
-            .bind(text_pattern(&choice.text))
+            .bind(pattern.as_deref().map(or_sealed))
             .bind(&choice.partition)
             .bind(partitions)
             .fetch_all(&self.pool)
             .timed("listing dead letters")
-            .await
+            .await?;
+        let search = Search::new(key, choice.tenant, pattern.as_deref());
+        for letter in &mut letters {
+            let Some(reason) = letter.reason.take() else { continue };
+            letter.is_unreadable = !search.can_read(&reason);
+            letter.reason = search.matching(reason, REASON_CHARS as usize).during("listing dead letters")?;
+        }
+        Ok(letters)
     }
 
     /// Deletes up to `rows_max` dead-letter jobs that ended more than a week ago, and returns how many it deleted.

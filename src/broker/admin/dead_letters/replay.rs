@@ -160,11 +160,17 @@ impl DeadLetters {
         to: &Queue,
         only_group: Option<&str>,
     ) -> Result<Packed, ReplayError> {
-        let refused = |why: &str| ReplayError::Refused(why.to_owned());
+        let missing_key = |queue| {
+            self.encryption.report_missing_key(queue);
+            ReplayError::MissingKey
+        };
         let from = QueueName { tenant: letter.tenant, name: letter.queue_name.as_str() };
-        let plain = self.encryption.plain(letter.is_encrypted, from, &letter.payload).map_err(refused)?;
+        let plain = self.encryption.plain(letter.is_encrypted, from, &letter.payload).map_err(|_| missing_key(from))?;
         let encrypt = to.options.encryption_enabled || matches!(plain, Cow::Owned(_));
-        let sealed = self.encryption.seal_if(encrypt, to.qualified_name(), &plain).map_err(refused)?;
+        let sealed = self
+            .encryption
+            .seal_if(encrypt, to.qualified_name(), &plain)
+            .map_err(|_| missing_key(to.qualified_name()))?;
         let headers = Headers::of_replay(letter.headers.as_deref(), &letter.transaction_id, only_group);
         let frame = Frame {
             id,
