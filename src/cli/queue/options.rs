@@ -102,6 +102,9 @@ pub fn check(changes: &Map<String, Value>, queue: Option<&Value>) -> CliResult<Q
 }
 
 fn mistake(name: &str, value: &Value) -> Option<String> {
+    if name == "encryptionEnabled" && value.is_null() {
+        return Some("Set encryptionEnabled to true or false.".to_owned());
+    }
     let Some(setting) = setting(name) else {
         let near = names::suggestion(name, settings().map(|setting| setting.key));
         return Some(format!("Unknown queue option: {name}.{near}"));

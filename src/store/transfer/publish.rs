@@ -15,8 +15,8 @@ use crate::store::names::lock_all_names;
 use crate::store::tenant_states::clear_state;
 
 /// A `FROM` list that pairs each imported queue `n` with the tenant's existing queue `o` of the same name.
-const REPLACED: &str = "(SELECT id, name, created_at FROM queen.queues WHERE tenant = $1 OFFSET 0) n, \
-     LATERAL (SELECT id, name FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name) OFFSET 0) o";
+const REPLACED: &str = "(SELECT id, name, created_at, encryption_enabled FROM queen.queues WHERE tenant = $1 OFFSET 0) n, \
+     LATERAL (SELECT id, name, encryption_enabled FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name) OFFSET 0) o";
 
 /// SQL for the final id of the imported row `n`. The row gets its original id from the file if that id is unused, and
 /// otherwise keeps its temporary id. A copy always keeps its temporary id, because it may later share a cell with the
@@ -130,13 +130,16 @@ impl Writer {
         query.bind(to.is_source_tenant && !to.is_renamed).execute(&mut *self.tx).timed(WRITING).await.map(drop)
     }
 
-    /// Returns an error message if an imported queue would replace an existing queue that is not empty.
+    /// Returns an error message if an imported queue would replace an existing queue that is not empty, or would
+    /// turn its encryption off.
     pub async fn occupied_queue(&mut self, to: Destination<'_>) -> StoreResult<Option<String>> {
         let sql = format!(
-            "SELECT (SELECT format('the queue %s already has other messages, dead letters or stream state', to_json(o.name)) \
+            "SELECT coalesce((SELECT format('the queue %s is encrypted, but the one in the file is not; delete the queue or turn \
+                 its encryption off first', to_json(o.name)) FROM {REPLACED} WHERE o.encryption_enabled AND NOT n.encryption_enabled LIMIT 1), \
+               (SELECT format('the queue %s already has other messages, dead letters or stream state', to_json(o.name)) \
              FROM {REPLACED} WHERE (SELECT 1 FROM queen.log_partitions p WHERE queue_id = o.id AND (last_offset >= log_start \
                  OR (SELECT 1 FROM queen.stream_shards WHERE partition_id = p.id LIMIT 1) IS NOT NULL) LIMIT 1) IS NOT NULL \
-               OR (SELECT 1 FROM queen.dead_letters WHERE queue_id = o.id LIMIT 1) IS NOT NULL LIMIT 1)"
+               OR (SELECT 1 FROM queen.dead_letters WHERE queue_id = o.id LIMIT 1) IS NOT NULL LIMIT 1))"
         );
         self.describe(sql, to).await
     }
