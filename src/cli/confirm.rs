@@ -51,11 +51,6 @@ fn is_needed(out: &Out, confirm: Confirm) -> bool {
         }
 }
 
-/// Whether [`ask`] would put its question to a person.
-pub fn will_ask(out: &Out, confirm: Confirm) -> bool {
-    is_needed(out, confirm) && io::stdin().is_terminal()
-}
-
 /// Asks a yes/no question if `confirm` requires it and `--yes` was not passed. Fails if the user does not agree.
 pub fn ask(out: &Out, confirm: Confirm, question: &str) -> CliResult {
     if !is_needed(out, confirm) {

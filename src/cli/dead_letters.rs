@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
-use super::confirm::{Confirm, DryRun, will_ask};
+use super::confirm::{Confirm, DryRun};
 use super::jobs::both_ids;
 use super::names;
 use super::output::{CliResult, Failure, Out, Table, bar, count, note};
@@ -41,16 +41,16 @@ enum DlqCommand {
         #[arg(long, short = 'n', value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
         limit: u16,
     },
-    /// Push the selected dead letters back to the end of their partitions, in their original order. On a
-    /// terminal, the command asks whether to replay them only for the group that failed. In a script, or with --yes or
-    /// --into, every consumer group of the queue receives them, unless you pass --only-failed-group
+    /// Push the selected dead letters back to the end of their partitions, in their original order. Only the
+    /// consumer group that failed to process a message receives it, unless you pass --all-groups or --into
     Replay {
         #[command(flatten)]
         which: Filter,
-        /// Push the dead letters to this queue instead of the queue that they came from
+        /// Push the dead letters to this queue instead of the queue that they came from. All groups of that queue
+        /// receive them
         #[arg(long, value_name = "QUEUE")]
         into: Option<String>,
-        /// Deliver each message only to the consumer group that failed to process it. Other groups skip it
+        /// Deliver each message only to the consumer group that failed to process it, also with --into
         #[arg(long)]
         only_failed_group: bool,
         /// Deliver each message to every consumer group, including those that have already completed it
@@ -175,21 +175,38 @@ impl Filter {
 #[derive(Default)]
 struct Target {
     into: Option<String>,
-    only_failed_group: bool,
-    all_groups: bool,
+    /// `None` leaves the choice to the broker, which delivers to all groups of another queue.
+    only_failed_group: Option<bool>,
 }
 
 impl Target {
-    /// Whether a consumer group that has completed a message receives its replay too.
-    fn may_repeat(&self) -> bool {
-        !self.only_failed_group && self.into.is_none()
+    /// Chooses the group that failed if the dead letters return to their own queue, and the user has not chosen. The
+    /// request must say so, because a broker of release 0.7.0 delivers to all groups by default.
+    fn choose_groups(&mut self, which: &Filter, causes: &[Value]) -> CliResult {
+        if self.only_failed_group.is_some() {
+            return Ok(());
+        }
+        let sources: BTreeSet<&str> =
+            places(causes).filter_map(|place| place["queue"].as_str()).chain(which.queue.as_deref()).collect();
+        // The broker takes an empty name for none.
+        match self.into.as_deref().filter(|into| !into.is_empty()) {
+            Some(into) if !sources.contains(into) => {}
+            Some(into) if sources.len() > 1 => {
+                return Err(Failure::Usage(format!(
+                    "The dead letters come from queue {into} itself and from other queues. Select one queue with \
+                     --queue, or choose the receivers with --only-failed-group or --all-groups."
+                )));
+            }
+            _ => self.only_failed_group = Some(true),
+        }
+        Ok(())
     }
 
     /// Prints which consumer groups will receive the replayed dead letters, one line per destination queue.
     async fn show_receivers(&self, causes: &[Value], broker: &Broker, out: &mut Out) -> CliResult {
-        let places = || causes.iter().flat_map(|cause| cause["places"].as_array()).flatten();
+        let is_for_one = self.only_failed_group == Some(true);
         let queue_of = |place: &Value| self.into.as_deref().or(place["queue"].as_str()).unwrap_or_default().to_owned();
-        let groups = if self.only_failed_group { Ok(Value::Null) } else { broker.get("/api/v1/consumer-groups").await };
+        let groups = if is_for_one { Ok(Value::Null) } else { broker.get("/api/v1/consumer-groups").await };
         let groups = match groups {
             Ok(groups) => groups,
             // The group names are only informational, so the replay continues without them.
@@ -198,9 +215,9 @@ impl Target {
                 return out.line("Every consumer group of the queue will receive the messages.");
             }
         };
-        for queue in places().map(queue_of).collect::<BTreeSet<_>>() {
-            let names: BTreeSet<&str> = if self.only_failed_group {
-                places()
+        for queue in places(causes).map(queue_of).collect::<BTreeSet<_>>() {
+            let names: BTreeSet<&str> = if is_for_one {
+                places(causes)
                     .filter(|place| queue_of(place) == queue)
                     .filter_map(|place| place["consumerGroup"].as_str())
                     .collect()
@@ -211,20 +228,14 @@ impl Target {
             };
             let shown =
                 names.iter().map(|name| if *name == QUEUE_MODE_GROUP { "consumers without a group" } else { name });
-            let repeats = self.may_repeat() && !self.all_groups && names.len() > 1;
             let names = shown.collect::<Vec<_>>().join(", ");
-            out.line(if self.only_failed_group {
+            out.line(if is_for_one {
                 format!("In queue {queue}, each message will go only to the consumer group that failed to process it: {names}")
             } else if names.is_empty() {
                 format!("Queue {queue} has no consumer groups yet.")
             } else {
                 format!("Every consumer group of queue {queue} will receive the messages: {names}")
             })?;
-            if repeats {
-                note(
-                    "Groups that have completed a message will receive it again. To avoid that, pass --only-failed-group.",
-                );
-            }
         }
         Ok(())
     }
@@ -238,7 +249,8 @@ impl DeadLetters {
                 out.print_result(&json!({ "causes": causes }), |out| show(&causes, out))
             }
             DlqCommand::Replay { which, into, only_failed_group, all_groups, dry_run } => {
-                run_job(&which, Target { into, only_failed_group, all_groups }, "replay", dry_run, broker, out).await
+                let only_failed_group = (only_failed_group || all_groups).then_some(only_failed_group);
+                run_job(&which, Target { into, only_failed_group }, "replay", dry_run, broker, out).await
             }
             DlqCommand::Messages { which, limit } => list_letters(&which, limit, broker, out).await,
             DlqCommand::Jobs => list_jobs(broker, out).await,
@@ -251,6 +263,11 @@ impl DeadLetters {
             }
         }
     }
+}
+
+/// The queue and consumer group of the dead letters of each cause.
+fn places(causes: &[Value]) -> impl Iterator<Item = &Value> {
+    causes.iter().flat_map(|cause| cause["places"].as_array()).flatten()
 }
 
 fn total(causes: &[Value]) -> i64 {
@@ -308,25 +325,20 @@ async fn run_job(
         "delete" => ("permanently delete", Confirm::Always),
         _ => (act, if is_unfiltered { Confirm::Always } else { Confirm::OnTerminal }),
     };
-    // A script gets the API's default, which is all groups.
-    let is_narrowed = act == "replay" && target.may_repeat() && !target.all_groups && will_ask(out, confirm);
-    target.only_failed_group |= is_narrowed;
+    if act == "replay" {
+        target.choose_groups(which, &causes)?;
+    }
     if !out.is_json && total > 0 {
         show(&causes, out)?;
         if act == "replay" {
             target.show_receivers(&causes, broker, out).await?;
         }
     }
-    if is_narrowed {
-        note("To replay for the groups that succeeded too, pass --all-groups.");
-    }
     let facts = json!({"total": total, "truncated": exceeds_sample, "causes": causes});
-    let receivers = if act == "replay" && target.may_repeat() {
-        " for all consumer groups, including any that succeeded"
-    } else if is_narrowed {
-        " only for the consumer group that failed"
-    } else {
-        ""
+    let receivers = match target.only_failed_group {
+        Some(true) => " only for the consumer group that failed",
+        Some(false) => " for all consumer groups, including any that succeeded",
+        None => "",
     };
     if !dry_run.allows(out, confirm, &format!("{verb} {selection}{scope}{receivers}"), facts)? {
         return Ok(());
@@ -345,8 +357,8 @@ async fn run_job(
             body[name] = value.as_str().into();
         }
     }
-    if target.only_failed_group {
-        body["onlyFailedGroup"] = true.into();
+    if let Some(only_failed_group) = target.only_failed_group {
+        body["onlyFailedGroup"] = only_failed_group.into();
     }
     let mut job = broker.post(&format!("/api/v1/dlq/{act}"), &body).await?;
     let path = format!("/api/v1/dlq/jobs/{}", job["id"].as_str().unwrap_or_default());

@@ -202,7 +202,7 @@ enum Task {
     Seek(seek::Seek),
     /// List, replay or delete dead letters
     #[command(
-        after_help = "Examples:\n  regent dlq replay --queue orders --text timeout --only-failed-group\n  regent dlq replay --queue webhooks --partition customer-42 --only-failed-group"
+        after_help = "Examples:\n  regent dlq replay --queue orders --text timeout\n  regent dlq replay --queue webhooks --partition customer-42"
     )]
     Dlq(dead_letters::DeadLetters),
     /// Export a queue, or all of a tenant's data, as JSON Lines

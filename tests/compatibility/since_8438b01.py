@@ -57,7 +57,7 @@ def fill_pauses(stand: Stand) -> None:
 
 def replay(stand: Stand, queue: str) -> None:
     """Replays the queue's only dead letter for all groups."""
-    same(stand.api("POST", f"dlq/{dead_letter(stand, queue)['id']}/replay", {})["result"], "moved", f"the replay in {queue}")
+    same(stand.api("POST", f"dlq/{dead_letter(stand, queue)['id']}/replay", {"onlyFailedGroup": False})["result"], "moved", f"the replay in {queue}")
 
 
 def fill_replays(stand: Stand) -> None:

@@ -111,8 +111,15 @@ pub enum LetterSelector {
 pub struct Destination {
     pub queue: Option<String>,
     pub partition: Option<String>,
-    /// Whether only the consumer group that failed to process the message receives it.
-    pub only_failed_group: bool,
+    /// Whether only the consumer group that failed to process the message receives it. By default, that is the case
+    /// in the message's own queue, whose other groups have already received the original.
+    pub only_failed_group: Option<bool>,
+}
+
+impl Destination {
+    fn is_for_failed_group(&self, own_queue: &str) -> bool {
+        self.only_failed_group.unwrap_or_else(|| self.queue.as_deref().is_none_or(|queue| queue == own_queue))
+    }
 }
 
 /// The result of a successful replay, including its destination queue and partition.
@@ -125,6 +132,7 @@ pub struct Replayed {
     pub partition: String,
     /// The transaction id of the replayed message, `dlq:<dead letter id>`.
     pub transaction_id: String,
+    pub only_failed_group: bool,
     pub result: ReplayResult,
 }
 
@@ -166,7 +174,7 @@ pub enum ReplayError {
     /// The replay is for one consumer group only, and every existing group would skip the message.
     #[error(
         "queue {queue:?} has no consumer group {group:?}, so no consumer would receive the message; \
-         start a consumer of that group first, or replay without onlyFailedGroup"
+         start a consumer of that group first, or replay for all groups (--all-groups, or onlyFailedGroup: false)"
     )]
     NoGroup { queue: String, group: String },
     #[error("dlq lookup failed: {0}")]

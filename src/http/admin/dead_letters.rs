@@ -61,7 +61,7 @@ pub const ROUTES: &[Route] = &[
 pub(super) const PARTITION: Parameter = Parameter::new("partition", Kind::Text, "Filter by partition name");
 
 const CANNOT_REPLAY: ResponseSpec =
-    ResponseSpec::new("409", "The dead letter belongs to a timer, or the group of `onlyFailedGroup` is missing");
+    ResponseSpec::new("409", "The dead letter belongs to a timer, or the group that would receive it does not exist");
 
 const RETRY_REQUEST: Schema = component(
     "RetryRequest",
@@ -79,7 +79,12 @@ const REPLAY_REQUEST: Schema = component(
     &[
         optional("queue", TEXT, "Destination queue; defaults to the message's original queue"),
         optional("partition", TEXT, "Destination partition; defaults to the message's original partition"),
-        fields_of(RETRY_REQUEST),
+        optional(
+            "onlyFailedGroup",
+            BOOLEAN,
+            "Deliver the message only to the consumer group that failed to process it; default true, unless `queue` \
+             names another queue",
+        ),
     ],
 );
 
@@ -284,8 +289,9 @@ pub async fn retry(
     // Some clients send an arbitrary body, so parse it only if it mentions `onlyFailedGroup`. In that case invalid JSON
     // is an error, because ignoring the option would replay the message to all consumer groups.
     let has_field = body.windows(ONLY_FAILED_GROUP.len()).any(|window| window == ONLY_FAILED_GROUP.as_bytes());
-    let only_failed_group = has_field && only_failed_group(object(&body)?.get(ONLY_FAILED_GROUP))?;
-    let to = Destination { only_failed_group, ..Destination::default() };
+    let chosen = if has_field { only_failed_group(object(&body)?.get(ONLY_FAILED_GROUP))? } else { None };
+    // Queen MQ's clients expect this route to deliver to all groups.
+    let to = Destination { only_failed_group: chosen.or(Some(false)), ..Destination::default() };
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());
     }
@@ -296,7 +302,7 @@ pub async fn retry(
         Err(error @ ReplayError::Lookup(_)) => {
             Ok(custom_error("failed", StatusCode::INTERNAL_SERVER_ERROR, json!({"error": error.to_string()})))
         }
-        other => replay_response(other, &to),
+        other => replay_response(other),
     }
 }
 
@@ -311,7 +317,7 @@ pub async fn replay(state: AppState, caller: Caller, Path(id): Path<String>, bod
                               "message": "no dead letter with this id; it may have been replayed or deleted"});
             Ok((StatusCode::NOT_FOUND, Json(body)).into_response())
         }
-        other => replay_response(other, &to),
+        other => replay_response(other),
     }
 }
 
@@ -324,10 +330,10 @@ fn destination_of(body: &[u8]) -> ApiResult<Destination> {
     })
 }
 
-pub(super) fn only_failed_group(value: Option<&Value>) -> ApiResult<bool> {
+pub(super) fn only_failed_group(value: Option<&Value>) -> ApiResult<Option<bool>> {
     match value {
-        None | Some(Value::Null) => Ok(false),
-        Some(Value::Bool(flag)) => Ok(*flag),
+        None | Some(Value::Null) => Ok(None),
+        Some(Value::Bool(flag)) => Ok(Some(*flag)),
         Some(_) => Err(ApiError::BadRequest(format!("{ONLY_FAILED_GROUP} must be true or false"))),
     }
 }
@@ -345,7 +351,7 @@ fn name_of(body: &Map<String, Value>, key: &str) -> ApiResult<Option<String>> {
     Ok(Some(name.to_owned()))
 }
 
-fn replay_response(replayed: Result<Replayed, ReplayError>, to: &Destination) -> ApiResult {
+fn replay_response(replayed: Result<Replayed, ReplayError>) -> ApiResult {
     let replayed = match replayed {
         Ok(replayed) => replayed,
         Err(ReplayError::Broker(error)) => return Err(error.into()),
@@ -374,7 +380,7 @@ fn replay_response(replayed: Result<Replayed, ReplayError>, to: &Destination) ->
             offset: offset.0,
         },
         dlq_row_removed: moved,
-        only_failed_group: to.only_failed_group,
+        only_failed_group: replayed.only_failed_group,
     }))
 }
 

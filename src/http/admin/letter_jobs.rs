@@ -101,7 +101,7 @@ models! {
         /// Only the dead letters with these ids.
         #[serde(default)]
         ids: Option<Vec<Uuid>>,
-        /// Deliver each replayed message only to the consumer group that failed to process it.
+        /// Deliver each replayed message only to the consumer group that failed to process it. The default is true, except for the messages that `toQueue` moves to another queue.
         #[serde(default)]
         only_failed_group: Option<Value> = nullable(&BOOLEAN),
     }
@@ -230,12 +230,18 @@ impl DeadLetterFilter {
             return Err(ApiError::BadRequest(all.to_owned()));
         }
         let to_queue = body.to_queue.filter(|name| !name.is_empty());
-        let only_failed_group = only_failed_group(body.only_failed_group.as_ref())?;
-        if only_failed_group && action == JobAction::Delete {
+        let chosen = only_failed_group(body.only_failed_group.as_ref())?;
+        if chosen == Some(true) && action == JobAction::Delete {
             let why =
                 "onlyFailedGroup applies only to replays; to delete the dead letters of one group, set consumerGroup";
             return Err(ApiError::BadRequest(why.to_owned()));
         }
+        // Apply the default now if it is the same for all dead letters, so that the response can report it.
+        let only_failed_group = chosen.or(match (action, &choice.queue, &to_queue) {
+            (JobAction::Delete, ..) => Some(false),
+            (JobAction::Replay, _, None) => Some(true),
+            (JobAction::Replay, from, Some(to)) => from.as_ref().map(|from| from == to),
+        });
         Ok(JobSpec { action, choice, letters: body.ids.unwrap_or_default(), to_queue, only_failed_group })
     }
 }
@@ -345,6 +351,6 @@ fn job_row(job: &LetterJob) -> DeadLetterJob<'_> {
         error: job.error.as_deref(),
         created_at: Time::millis(job.created_at),
         ended_at: job.ended_at.map(Time::millis),
-        only_failed_group: job.order.only_failed_group,
+        only_failed_group: job.order.only_failed_group == Some(true),
     }
 }

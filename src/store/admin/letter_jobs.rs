@@ -72,8 +72,9 @@ pub struct JobSpec {
     pub letters: Vec<Uuid>,
     /// The queue to replay into, instead of the original one.
     pub to_queue: Option<String>,
-    /// Whether each message is replayed only for the consumer group that failed to process it.
-    pub only_failed_group: bool,
+    /// Whether each message is replayed only for the consumer group that failed to process it. `None` means that
+    /// this applies to the dead letters of `to_queue`, and not to those of other queues.
+    pub only_failed_group: Option<bool>,
 }
 
 /// A background job that replays or deletes dead letters, and its progress, as stored in `queen.letter_jobs`.
@@ -121,7 +122,8 @@ pub struct ScannedLetter {
 macro_rules! columns {
     () => {
         "id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, state, total, done, kept, failed, error, \
-         after_at, after_id, in_hand, lanes, holder, ended_at, only_failed_group, partition_name, superseded, \
+         after_at, after_id, in_hand, lanes, holder, ended_at, partition_name, superseded, \
+         CASE WHEN NOT groups_depend_on_queue THEN only_failed_group END AS only_failed_group, \
          coalesce(started_at, created_at) AS created_at, created_at + interval '1 microsecond' AS before"
     };
 }
@@ -156,8 +158,8 @@ impl Store {
     pub async fn create_letter_job(&self, order: &JobSpec, open_max: i64) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
             "INSERT INTO queen.letter_jobs (id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, \
-               only_failed_group, partition_name, started_at, created_at) \
-             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12, $14, now(), \
+               only_failed_group, groups_depend_on_queue, partition_name, started_at, created_at) \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12::boolean IS TRUE, $12::boolean IS NULL, $14, now(), \
                CASE WHEN $13::timestamptz IS NULL THEN now() ELSE least(now(), $13) - interval '1 microsecond' END \
              WHERE (SELECT count(due_at) FROM queen.letter_jobs WHERE tenant = $2) < $11 RETURNING ",
             columns!()

@@ -159,7 +159,7 @@ async fn a_replay_does_not_depend_on_the_list_of_consumer_groups() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let broker = Client::new(listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
-    let said = says(&broker, 0, &["dlq", "replay", "--queue", "q"]).await;
+    let said = says(&broker, 0, &["dlq", "replay", "--queue", "q", "--all-groups"]).await;
     assert!(said.contains("1 of 1 replayed") && said.contains("statement timeout"), "{said}");
 }
 

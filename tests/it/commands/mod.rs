@@ -6,6 +6,7 @@ mod files;
 mod jobs;
 mod mistakes;
 mod options;
+mod replays;
 mod reports;
 mod spools;
 mod storage;
@@ -80,7 +81,9 @@ async fn headers_are_sent_and_shown_and_a_replay_names_its_groups() {
     let mut popped = broker.pop(&mail).await;
     for (flags, words, only) in [
         (&["--only-failed-group"][..], "failed to process it: mail", Some("mail")),
-        (&[], "will receive the messages: billing, mail", None),
+        (&[], "failed to process it: mail", Some("mail")),
+        (&["--into", "q"], "failed to process it: mail", Some("mail")),
+        (&["--all-groups"], "will receive the messages: billing, mail", None),
     ] {
         broker.ack("mail", popped.items("dlq")).await;
         let printed = says(&broker, 0, &[&["dlq", "replay", "--queue", "q"][..], flags].concat()).await;

@@ -64,7 +64,7 @@ async fn the_question_before_a_replay_defaults_to_the_failed_group() {
     for (flag, question, only) in [
         ("", "only for the consumer group that failed? [y/N]", Some("mail")),
         ("--all-groups", "including any that succeeded? [y/N]", None),
-        ("--yes", "pass --only-failed-group", None),
+        ("--yes", "failed to process it: mail", Some("mail")),
     ] {
         let shown =
             super::administration::on_terminal(&broker, 0, &format!("dlq replay --queue q {flag}"), "y\n").await;

@@ -97,7 +97,11 @@ async fn a_replaced_id_is_the_one_that_is_returned_and_deduplicated() {
     raise_last_id(&broker.db).await;
 
     let mut returned = [push(&broker).await, transact(&broker).await].concat();
-    let replayed = broker.post_json(&format!("/api/v1/dlq/{letter}/replay"), &json!({})).await.expect(200).json();
+    let replayed = broker
+        .post_json(&format!("/api/v1/dlq/{letter}/replay"), &json!({ "onlyFailedGroup": false }))
+        .await
+        .expect(200)
+        .json();
     returned.push(text(&replayed["replayedAs"]["message_id"]));
 
     let messages = sorted_messages(&broker, &broker.db, 6).await.split_off(1);

@@ -59,7 +59,7 @@ async fn dead_letters_from_sql_and_http_are_replayed_in_their_order() {
             assert_eq!(ack_one(&mut app, &popped, 0, "dlq").await, Ok(true));
         }
     }
-    broker.post_json("/api/v1/dlq/replay", &json!({ "queue": "q" })).await.expect(202);
+    broker.post_json("/api/v1/dlq/replay", &json!({ "queue": "q", "onlyFailedGroup": false })).await.expect(202);
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(13)).await;
     let all = broker.pop(&Pop::partition("q", "p").group("reader").all().batch(20)).await;
     let payloads: Vec<_> = all.messages.iter().map(|message| &message.data).collect();

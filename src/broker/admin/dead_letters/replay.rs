@@ -59,7 +59,7 @@ impl DeadLetters {
         if letter.group_name == TIMER_GROUP {
             return Err(ReplayError::Timer);
         }
-        if to.only_failed_group {
+        if to.is_for_failed_group(&letter.queue_name) {
             self.check_group(&letter, to).await?;
         }
         let replayed = self.move_to(&letter, to, &held).await;
@@ -90,6 +90,7 @@ impl DeadLetters {
         let partition = to.partition.as_deref().unwrap_or(&letter.partition_name);
         let called = QueueName { tenant: letter.tenant, name: queue_name };
         let transaction_id = format!("{REPLAY_PREFIX}{}", letter.id);
+        let only_group = to.is_for_failed_group(&letter.queue_name).then_some(letter.group_name.as_str());
         let replayed = |result| Replayed {
             letter: letter.id,
             group_name: letter.group_name.clone(),
@@ -97,10 +98,10 @@ impl DeadLetters {
             queue: queue_name.to_owned(),
             partition: partition.to_owned(),
             transaction_id: transaction_id.clone(),
+            only_failed_group: only_group.is_some(),
             result,
         };
         let id = Uuid::now_v7();
-        let only_group = to.only_failed_group.then_some(letter.group_name.as_str());
         let is_own_queue = queue_name == letter.queue_name;
         self.limits.admit_copies(letter.tenant, std::iter::once((queue_name, letter.payload.len())))?;
         if let Some(limited) = self.limits.of(letter.tenant).filter(|_| !is_own_queue) {

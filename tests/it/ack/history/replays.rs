@@ -48,7 +48,10 @@ impl Run<'_> {
         let is_unique =
             in_partition.flat_map(|(_, letters)| letters).filter(|l| original(l) == producer_id).count() == 1;
 
-        let (mut to, mut body) = (partition, json!({ "onlyFailedGroup": is_for_one }));
+        // Each route has a default. The request names its groups only if it needs the other choice.
+        let is_default = is_for_one != (matches!(route, Route::Message) && is_unique);
+        let choice = json!({ "onlyFailedGroup": is_for_one });
+        let (mut to, mut body) = (partition, if is_default { json!({}) } else { choice });
         if is_for_one && !self.has_group(group).await {
             self.client.post_json(&format!("/api/v1/dlq/{id}/replay"), &body).await.expect(409);
             return Ok(());

@@ -70,7 +70,7 @@ async fn killing_the_broker_neither_loses_nor_doubles_a_replay() {
     assert!(rows(&client).await.is_empty());
     let mut copies: BTreeMap<String, usize> = BTreeMap::new();
     for lane in 0..8 {
-        let pop = Pop::partition("q", &format!("p{lane}")).group("reader").all().batch(10_000);
+        let pop = Pop::partition("q", &format!("p{lane}")).group("g").all().batch(10_000);
         for message in client.pop(&pop).await.messages {
             if let Some(row) = message.transaction_id.strip_prefix("dlq:") {
                 *copies.entry(row.to_owned()).or_default() += 1;

@@ -1,6 +1,7 @@
 //! Dead letters as an operator sees them.
 
 mod crash;
+mod default_groups;
 mod deleting;
 mod hidden;
 mod listing;
@@ -71,8 +72,9 @@ async fn delete(client: &Client, target: &str) -> Reply {
     client.try_send(Method::DELETE, target, None).await.unwrap()
 }
 
+/// Replays for all groups, so that [`stored`] shows the message.
 async fn replay(client: &Client, row: &str) -> Reply {
-    client.post(&format!("/api/v1/dlq/{}/replay", encode(row)), "").await
+    client.post(&format!("/api/v1/dlq/{}/replay", encode(row)), r#"{"onlyFailedGroup": false}"#).await
 }
 
 async fn retry(client: &Client, partition_id: &str, transaction: &str) -> Reply {

@@ -115,7 +115,7 @@ async fn a_replay_leaves_the_lag_of_idle_and_busy_groups_and_stays_skipped_after
     give_up_next(&broker, "q", "p", "mail", 1).await;
     let letter = listing(&broker, "").await["messages"][0].clone();
     assert_eq!(letter["headers"], json!({"queen-only-group": "mail", "queen-original-transaction-id": "order"}));
-    broker.post(&format!("/api/v1/dlq/{}/replay", letter["id"].as_str().unwrap()), "").await.expect(200);
+    super::replay(&broker, letter["id"].as_str().unwrap()).await.expect(200);
     let again = broker.pop(&pop("idle").wait_ms(30_000)).await;
     assert_eq!(again.messages[0].headers, Some(json!({"queen-original-transaction-id": "order"})));
 

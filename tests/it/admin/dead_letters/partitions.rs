@@ -50,7 +50,7 @@ async fn replays_and_deletions_leave_other_partitions_alone() {
         assert_eq!(delete(&broker, &format!("/api/v1/dlq?queue=hooks&{query}")).await.expect(200).json()["deleted"], 0);
     }
 
-    let job = bulk(&broker, "replay", json!({"queue": "hooks", "partition": "bob"})).await;
+    let job = bulk(&broker, "replay", json!({"queue": "hooks", "partition": "bob", "onlyFailedGroup": false})).await;
     assert_eq!(json!([job["total"], job["done"], job["partition"]]), json!([2, 2, "bob"]));
     assert_eq!(listed(&broker, "").await, ["m1", "d1"]);
     assert_eq!(stored(&broker, "hooks", "bob").await.len(), 4);

@@ -177,7 +177,7 @@ async fn a_replay_is_encrypted_if_its_source_or_its_destination_is() {
         let to = match id {
             "s1" => json!({ "queue": "plain" }),
             "p1" => json!({ "queue": "sealed" }),
-            _ => json!({}),
+            _ => json!({ "onlyFailedGroup": false }),
         };
         let target = format!("/api/v1/dlq/{}/replay", row["id"].as_str().unwrap());
         broker.post_json(&target, &to).await.expect(200);

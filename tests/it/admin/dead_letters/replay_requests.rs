@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::{give_up, listed, replay, retry, row_id, stored};
-use crate::harness::TestBroker;
+use super::{give_up, listed, replay, retry, row_id};
+use crate::harness::{Pop, TestBroker};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_half_of_the_destination_defaults_to_the_source() {
@@ -26,13 +26,8 @@ async fn each_half_of_the_destination_defaults_to_the_source() {
         let answer = broker.post(&format!("/api/v1/dlq/{row}/replay"), body).await.expect(200).json();
         assert_eq!((&answer["queue"], &answer["partition"]), (&json!(queue), &json!(partition)), "{body}");
         assert_eq!((&answer["result"], &answer["replayedAs"]["queueName"]), (&json!("moved"), &json!(queue)));
-        let there = stored(&broker, queue, partition).await;
-        assert_eq!(there.last(), Some(&(format!("dlq:{row}"), json!({ "id": id }))), "{body}");
-        if (queue, partition) == ("q", "p") {
-            // Out of the way of the next round.
-            super::give_up_next(&broker, "q", "p", "g", 1).await;
-            super::delete(&broker, "/api/v1/dlq?queue=q").await.expect(200);
-        }
+        let there = broker.pop(&Pop::partition(queue, partition).group("g").all().auto_ack()).await.messages.remove(0);
+        assert_eq!((there.transaction_id, there.data), (format!("dlq:{row}"), json!({ "id": id })), "{body}");
     }
 }
 

@@ -71,7 +71,7 @@ async fn replays_of_other_groups_neither_replace_nor_supersede_the_newest_messag
         assert_eq!(plain.messages.len(), if is_for_one { 4 } else { 7 }, "{queue}");
 
         // A replay of the newest message is not superseded.
-        replay(&broker, "new", json!({})).await;
+        replay(&broker, "new", json!({"onlyFailedGroup": false})).await;
         assert_eq!(take(&broker, queue, "completed").await.unwrap(), "new", "{queue}");
     }
 }

@@ -28,7 +28,7 @@ async fn ids(client: &Client) -> Vec<String> {
 async fn transactions_and_replays_come_behind_the_records_of_their_partition() {
     let broker = TestBroker::start().await;
     let row = dead_letter(&broker).await;
-    let to = json!({ "queue": "q", "partition": "p" });
+    let to = json!({ "queue": "q", "partition": "p", "onlyFailedGroup": false });
     push_mode(&broker, true).await;
     let spooled: Vec<String> = (0..400).map(|n| format!("s{n}")).collect();
     push(&broker, "p", &spooled).await;

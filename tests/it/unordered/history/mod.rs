@@ -63,7 +63,8 @@ impl<'a> Run<'a> {
             Op::Replay { nth, is_for_one } => {
                 let letters = self.letters().await;
                 let Some(nth) = nth.checked_rem(letters.len()) else { return };
-                let (id, body) = (&letters[nth].1, json!({ "onlyFailedGroup": is_for_one }));
+                let (id, body) =
+                    (&letters[nth].1, if *is_for_one { json!({}) } else { json!({ "onlyFailedGroup": false }) });
                 self.client(0).post_json(&format!("/api/v1/dlq/{id}/replay"), &body).await.expect(200);
                 self.model.replay(nth, &format!("dlq:{id}"), *is_for_one);
             }
