@@ -118,8 +118,8 @@ impl Selection {
         if !self.letters.is_empty() {
             body["ids"] = json!(self.letters);
         }
-        if self.only_failed_group && action == JobAction::Replay {
-            body["onlyFailedGroup"] = true.into();
+        if action == JobAction::Replay {
+            body["onlyFailedGroup"] = self.only_failed_group.into();
         }
         body.to_string()
     }
@@ -205,7 +205,7 @@ fn submitted_selection(body: &[u8], visitor: &Visitor) -> PageResult<Selection> 
 
 async fn begin(state: &AppState, visitor: &Visitor, selection: &Selection, action: JobAction) -> PageResult {
     let to_queue = Some(selection.to.clone()).filter(|name| !name.is_empty() && action == JobAction::Replay);
-    let only_failed_group = selection.only_failed_group && action == JobAction::Replay;
+    let only_failed_group = Some(selection.only_failed_group && action == JobAction::Replay);
     let order = JobSpec {
         action,
         choice: selection.choice.clone(),

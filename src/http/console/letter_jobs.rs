@@ -27,7 +27,7 @@ pub fn list(jobs: &[LetterJob], may_stop: bool) -> Html {
             @for job in ended.take(ENDED_MAX) {
                 p.note {
                     span class={ "state " (if job.failed > 0 { "bad" } else { "ok" }) } { (so_far(job)) "." }
-                    span.dim { @if job.order.only_failed_group { "Each message goes only to the consumer group that failed to process it. " } @if job.state == JobState::Cancelled { "The operation was cancelled. " } "Started at " (moment(job.created_at)) }
+                    span.dim { @if job.order.only_failed_group == Some(true) { "Each message goes only to the consumer group that failed to process it. " } @if job.state == JobState::Cancelled { "The operation was cancelled. " } "Started at " (moment(job.created_at)) }
                     @if let Some(error) = &job.error { code { (error) } }
                 }
             }

@@ -113,13 +113,13 @@ pub(super) async fn replay_letter(
         return Ok(outcome(Health::Bad, &html! { "Dead letters cannot be replayed while push maintenance is on." }));
     }
     let letters = state.broker()?.dead_letters();
-    let to = Destination { only_failed_group, ..Destination::default() };
+    let to = Destination { only_failed_group: Some(only_failed_group), ..Destination::default() };
     let notice = match letters.replay(visitor.caller.tenant, wanted, &to).await {
         Ok(replayed @ Replayed { result: ReplayResult::Moved { .. }, .. }) => outcome(
             Health::Ok,
             &html! {
                 "The message was replayed into " (replayed.queue) "/" (replayed.partition) " with transaction id " code { (replayed.transaction_id) } "."
-                @if to.only_failed_group { " It will be delivered only to " (group_name(&replayed.group_name)) "." }
+                @if only_failed_group { " It will be delivered only to " (group_name(&replayed.group_name)) "." }
                 @if replayed.group_name == TEST_GROUP { " " a href=(link("test-queue", &[("name", &replayed.queue)])) { "Receive it with the test consumer" } }
             },
         ),

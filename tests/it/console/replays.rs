@@ -16,6 +16,7 @@ async fn a_replay_is_for_the_failed_group_unless_all_groups_are_chosen() {
         ("", "only to the consumer group that failed to process it: mail."),
         ("&to=other", "That queue has no consumer group named mail"),
         ("&onlyFailedGroup=false", "will receive the replayed messages</b>: billing, mail."),
+        ("&onlyFailedGroup=false", "&quot;onlyFailedGroup&quot;:false"),
     ] {
         let preview = page(&broker, &format!("dead-letters?cause={cause}{query}")).await.expect(200).text;
         assert!(preview.contains(words), "{words}: {preview}");
