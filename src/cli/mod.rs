@@ -57,6 +57,9 @@ Without --exec, each message is printed and then acknowledged.
 The messages of a partition are processed one at a time, in order. A message can be delivered more
 than once, for example after a crash. The command waits while the broker restarts or is overloaded.
 
+A failed message is retried after a delay, until the queue's retryLimit makes it a dead letter. On an
+ordered queue, its partition waits meanwhile, and --retry-delays is limited to one minute.
+
 SIGINT or SIGTERM stops the command after its running programs have finished. A second signal
 terminates those programs, and their messages are delivered again.
 
@@ -71,9 +74,9 @@ releases the message without counting a failure and exits with code 1.
 The program gets these environment variables:
   REGENT_MESSAGE_QUEUE      the queue
   REGENT_MESSAGE_PARTITION  the partition
-  REGENT_MESSAGE_ID         the transactionId
+  REGENT_MESSAGE_ID         the transactionId that the producer gave, also after a replay
   REGENT_MESSAGE_TIME       when the message was stored
-  REGENT_MESSAGE_ATTEMPT    the delivery attempt, from 1
+  REGENT_MESSAGE_ATTEMPT    the number of this run, from 1
   REGENT_MESSAGE_HEADERS    the headers, as a JSON object
   REGENT_MESSAGE_DEAD_LETTERS_BEFORE
                             for a message pushed with --wait-for-earlier, how many earlier messages

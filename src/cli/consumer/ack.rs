@@ -44,8 +44,9 @@ pub struct Ack {
 impl Ack {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let receipts = if self.receipts.is_empty() { read_receipts()? } else { self.receipts };
-        let status = self.status.unwrap_or_else(|| "completed".to_owned());
-        let outcome = Outcome { status, error: self.error, delay: self.delay, keeps_lease: self.keep_lease };
+        let status = self.status.as_deref().unwrap_or("completed");
+        let outcome =
+            Outcome { error: self.error, delay: self.delay, keeps_lease: self.keep_lease, ..Outcome::new(status) };
         let mut results = Vec::new();
         for of_one_group in receipts.chunk_by(|a, b| a.consumer_group == b.consumer_group) {
             results.extend(outcome.report(broker, of_one_group).await?);

@@ -16,8 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::lease::Lease;
 use super::program::{Ended, Program};
+use super::retry_delays::RetryDelays;
 use super::supervisor::GRACE;
 use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
+use crate::broker::catalog::options::DELIVERIES_MAX;
 use crate::cli::client::{Backoff, Broker};
 use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, count, escape_controls, note, shell_word};
@@ -51,10 +53,19 @@ pub struct Consume {
     /// as failed
     #[arg(long, value_name = "TIME", requires = "exec", value_parser = duration)]
     timeout: Option<Duration>,
+    /// How long a failed message waits before each retry, such as 1s,30s,5m, or 0 for no delay. The last value repeats.
+    /// A retryDelay of the queue takes precedence [default: 2s, and then five times as long each time]
+    #[arg(long, value_name = "TIMES", requires = "exec")]
+    retry_delays: Option<RetryDelays>,
+    /// Make a message a dead letter once its lease has expired this often, for example because it crashes this command.
+    /// 0 means never. It applies if the queue keeps dead letters, and has no maxDeliveries of its own
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(0..=i64::from(DELIVERIES_MAX)))]
+    max_deliveries: u16,
     /// Exit after this many deliveries, including failed ones
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
-    /// Exit when no message has been available for this long, such as 5s
+    /// Exit when no message has been available for this long, such as 5s. Messages that wait for a retry stay in the
+    /// queue
     #[arg(long, value_name = "TIME", value_parser = duration)]
     idle: Option<Duration>,
     /// How long each received message is leased (reserved) to this command. The command renews the lease while it
@@ -69,6 +80,7 @@ struct Session<'a> {
     broker: &'a Broker,
     program: Option<Program<'a>>,
     target: String,
+    retry_delays: RetryDelays,
     is_json: bool,
     /// When this is cancelled, workers finish their current message and exit.
     stop: CancellationToken,
@@ -89,7 +101,8 @@ struct Session<'a> {
 
 impl Consume {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
-        let (target, queue) = (self.subscription.target()?, self.subscription.queue.as_deref().unwrap_or_default());
+        let target = format!("{}&fallbackMaxDeliveries={}", self.subscription.target()?, self.max_deliveries);
+        let queue = self.subscription.queue.as_deref().unwrap_or_default();
         let program = self.exec.as_deref().map(|command| Program::new(command, queue, self.text, self.timeout));
         if let Some(program) = &program {
             program.check().await?;
@@ -106,6 +119,7 @@ impl Consume {
             broker,
             program,
             target,
+            retry_delays: self.retry_delays.clone().unwrap_or_default(),
             is_json: out.is_json,
             stop: CancellationToken::new(),
             abort: CancellationToken::new(),
@@ -250,7 +264,8 @@ impl Session<'_> {
         let lease = Lease::new(requested, Duration::from_secs(self.options.lease));
         let work = async {
             let (outcome, result) = match self.process(first, messages, &lease).await {
-                Ok(outcome) => (outcome, Ok(())),
+                Ok(None) => return Ok(()),
+                Ok(Some(outcome)) => (outcome, Ok(())),
                 Err(failure) => {
                     // Stop first, so that no other worker takes the released message.
                     self.stop.cancel();
@@ -271,34 +286,35 @@ impl Session<'_> {
         }
     }
 
-    async fn process(&self, first: &Message, all: &[Message], lease: &Lease) -> CliResult<Outcome> {
+    /// Returns the outcome to report, or `None` if the lease should expire.
+    async fn process(&self, first: &Message, all: &[Message], lease: &Lease) -> CliResult<Option<Outcome>> {
         if self.stop.is_cancelled() {
-            return Ok(Outcome::released());
+            return Ok(Some(Outcome::not_started()));
         }
-        let Some(program) = &self.program else { return self.print(all).await.map(|()| Outcome::completed()) };
+        let Some(program) = &self.program else { return self.print(all).await.map(|()| Some(Outcome::completed())) };
+        let id = first.id();
         let Some(deadline) = lease.confirmed().await else {
-            note(&format!(
-                "Did not start the program for message {}, because its lease has ended.",
-                first.transaction_id
-            ));
-            return Ok(Outcome::released());
+            note(&format!("Did not start the program for message {id}, because its lease has ended."));
+            return Ok(Some(Outcome::not_started()));
         };
         Ok(match program.run(first, deadline).await? {
-            Ended::Succeeded => Outcome::completed(),
+            Ended::Succeeded => Some(Outcome::completed()),
             // At shutdown, systemd also signals the program. That is not the message's fault, so count no failure.
-            Ended::Failed { by_signal: true, .. } if self.stop.is_cancelled() => Outcome::released(),
+            Ended::Failed { by_signal: true, .. } if self.stop.is_cancelled() => Some(Outcome::released()),
             Ended::Failed { reason, .. } => {
-                note(&format!("Message {} failed: {reason}", first.transaction_id));
-                Outcome::failed(reason)
+                note(&format!("Message {id} failed: {reason}"));
+                Some(Outcome::failed(reason, self.retry_delays.after(first.failures)))
             }
+            Ended::Cancelled if self.abort.is_cancelled() => {
+                note(&format!("Terminated the program for message {id}, because of a second signal."));
+                Some(Outcome::released())
+            }
+            // The broker may hold the lease a moment longer. An ack would keep the loss from counting as a delivery.
             Ended::Cancelled => {
-                let why = if self.abort.is_cancelled() {
-                    "of a second signal"
-                } else {
-                    "its lease has ended or could not be extended"
-                };
-                note(&format!("Terminated the program for message {}, because {why}.", first.transaction_id));
-                Outcome::released()
+                note(&format!(
+                    "Terminated the program for message {id}, because its lease has ended or could not be extended."
+                ));
+                None
             }
         })
     }

@@ -7,6 +7,7 @@ mod needed_files;
 pub mod pop;
 mod program;
 mod receipt;
+mod retry_delays;
 pub mod supervisor;
 
 use std::time::Duration;
@@ -25,6 +26,8 @@ use receipt::Receipt;
 
 /// The shortest time between two pops that return nothing.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The header in which a replayed dead letter keeps the id that its producer gave.
+const ORIGINAL_ID_HEADER: &str = "queen-original-transaction-id";
 
 /// Which messages to receive.
 #[derive(Debug, Args)]
@@ -114,6 +117,11 @@ struct Message {
     partition: String,
     created_at: String,
     delivery_attempt: u64,
+    /// Like `delivery_attempt`, without the deliveries in which the message is known not to have started.
+    attempt: Option<u64>,
+    /// How many failures count towards the queue's `retryLimit`.
+    #[serde(default)]
+    failures: usize,
     headers: Option<Value>,
     /// Only a message that has waited for earlier ones has this count.
     dead_letters_before: Option<u64>,
@@ -122,6 +130,12 @@ struct Message {
 }
 
 impl Message {
+    /// The id that the producer gave. A replay has another transaction id.
+    fn id(&self) -> &str {
+        let original = self.headers.as_ref().and_then(|headers| headers[ORIGINAL_ID_HEADER].as_str());
+        original.unwrap_or(&self.transaction_id)
+    }
+
     fn receipt(&self) -> Receipt {
         Receipt {
             partition_id: self.partition_id.clone(),
@@ -184,21 +198,35 @@ struct Outcome {
     status: String,
     error: Option<String>,
     delay: Option<Duration>,
+    /// The delay of a failed message if its queue has no `retryDelay`.
+    fallback_delay: Option<Duration>,
+    /// Whether the work on the messages had started, if that is known.
+    has_started: Option<bool>,
     keeps_lease: bool,
 }
 
 impl Outcome {
-    fn completed() -> Outcome {
-        Outcome { status: "completed".to_owned(), error: None, delay: None, keeps_lease: false }
+    fn new(status: &str) -> Outcome {
+        let status = status.to_owned();
+        Outcome { status, error: None, delay: None, fallback_delay: None, has_started: None, keeps_lease: false }
     }
 
-    fn failed(reason: String) -> Outcome {
-        Outcome { status: "failed".to_owned(), error: Some(reason), delay: None, keeps_lease: false }
+    fn completed() -> Outcome {
+        Outcome::new("completed")
+    }
+
+    fn failed(reason: String, fallback_delay: Option<Duration>) -> Outcome {
+        Outcome { error: Some(reason), fallback_delay, has_started: Some(true), ..Outcome::new("failed") }
     }
 
     /// Releases the messages for redelivery without counting a failure.
     fn released() -> Outcome {
-        Outcome { status: "retry".to_owned(), error: None, delay: None, keeps_lease: false }
+        Outcome::new("retry")
+    }
+
+    /// Releases the messages without counting an attempt either.
+    fn not_started() -> Outcome {
+        Outcome { has_started: Some(false), ..Outcome::released() }
     }
 
     /// Acknowledges messages of one consumer group, and returns the broker's result for each.
@@ -209,6 +237,12 @@ impl Outcome {
                                   "leaseId": receipt.lease_id, "status": self.status, "error": self.error});
             if let Some(delay) = self.delay {
                 item["delayMs"] = milliseconds(delay).into();
+            }
+            if let Some(delay) = self.fallback_delay {
+                item["fallbackDelayMs"] = milliseconds(delay).into();
+            }
+            if let Some(has_started) = self.has_started {
+                item["started"] = has_started.into();
             }
             if self.keeps_lease {
                 item["keepLease"] = true.into();

@@ -94,9 +94,9 @@ impl<'a> Program<'a> {
         let (supervisor, stderr) = Supervisor::spawn(&[
             ("REGENT_MESSAGE_QUEUE", message.queue.as_deref().unwrap_or(self.queue)),
             ("REGENT_MESSAGE_PARTITION", &message.partition),
-            ("REGENT_MESSAGE_ID", &message.transaction_id),
+            ("REGENT_MESSAGE_ID", message.id()),
             ("REGENT_MESSAGE_TIME", &message.created_at),
-            ("REGENT_MESSAGE_ATTEMPT", &message.delivery_attempt.to_string()),
+            ("REGENT_MESSAGE_ATTEMPT", &message.attempt.unwrap_or(message.delivery_attempt).to_string()),
             ("REGENT_MESSAGE_HEADERS", &headers),
             ("REGENT_MESSAGE_DEAD_LETTERS_BEFORE", &message.dead_letters_before.unwrap_or(0).to_string()),
         ])
@@ -135,7 +135,7 @@ impl<'a> Program<'a> {
         }
         // Shells, `env` and the dynamic linker use these codes for "not executable" and "not found".
         if matches!(exit, Exit::Code(126 | 127)) {
-            let id = escape_controls(&message.transaction_id);
+            let id = escape_controls(message.id());
             let advice = format!("If message {id} itself is the cause, append `|| exit 1` to --exec to fail it.");
             return Err(cannot_run(&reason).and(&advice));
         }

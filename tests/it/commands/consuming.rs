@@ -138,7 +138,6 @@ async fn throttled_requests_are_repeated_and_a_lost_lease_terminates_the_program
         ("/api/v1/lease/l/extend", throttled),
         ("/api/v1/lease/l/extend", ok(r#"{"success": true}"#)),
         ("/api/v1/lease/l/extend", ok(r#"{"success": false}"#)),
-        ("/api/v1/ack", ok(r#"[{"success": false, "error": "invalid or expired lease"}]"#)),
         ("/api/v1/pop/", ok(POPPED)),
         ("/api/v1/ack", throttled),
         ("/api/v1/ack", ok(r#"[{"success": false, "error": "pool"}]"#)),

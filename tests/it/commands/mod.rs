@@ -13,6 +13,7 @@ mod storage;
 mod tenants;
 mod token;
 mod waits;
+mod worker_defaults;
 #[cfg(target_os = "linux")]
 mod workers;
 mod wraparound;

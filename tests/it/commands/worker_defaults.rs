@@ -1,0 +1,82 @@
+//! `regent consume` treats failures, crashes and replays as the TypeScript and Python workers do.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::{command, printed, says, script};
+use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
+
+/// Whether the group's next attempt lies more than this many seconds after `start`.
+async fn waits_beyond(broker: &TestBroker, group: &str, start: chrono::DateTime<chrono::Utc>, seconds: i64) -> bool {
+    let state = broker.get("/api/v1/resources/queues/q/partitions/p/messages/m").await.expect(200).json();
+    let state = state["groups"].as_array().unwrap().iter().find(|state| state["consumerGroup"] == group).unwrap();
+    let next = state["nextAttemptAt"].as_str().map(|time| time.parse::<chrono::DateTime<chrono::Utc>>().unwrap());
+    next.is_some_and(|next| (next - start).num_seconds() > seconds)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_message_waits_longer_before_each_retry() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["m"]).await;
+    script(
+        &broker,
+        &[
+            (2, "consume q -e false --retry-delays 1s,5", "unit"),
+            (2, "consume q -e false --retry-delays 31d", "at most 30d"),
+            (2, "consume q --max-deliveries 1001", "1000"),
+            (0, "consume q -g default -e false -n 2 --retry-delays 0", "2 failed"),
+        ],
+    )
+    .await;
+    let start = chrono::Utc::now();
+    assert!(!waits_beyond(&broker, "default", start, 1).await);
+    script(
+        &broker,
+        &[
+            (0, "consume q -g default -e false -n 1", "1 failed"),
+            (0, "consume q -g own -e false -n 2 --retry-delays 1ms,1m", "2 failed"),
+        ],
+    )
+    .await;
+    for group in ["default", "own"] {
+        assert!(waits_beyond(&broker, group, start, 30).await, "{group}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_keeps_losing_its_lease_becomes_a_dead_letter() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["m"]).await;
+    for group in ["unlimited", "default"] {
+        for _ in 0..5 {
+            assert_eq!(broker.pop(&Pop::partition("q", "p").group(group).all()).await.ids(), ["m"]);
+            broker.db.expire_leases().await;
+        }
+    }
+    let unlimited = ["consume", "q", "-p", "p", "-g", "unlimited", "-n", "1", "--max-deliveries", "0"];
+    assert!(says(&broker, 0, &unlimited).await.contains("1 completed"));
+    let _consumer = command(&broker, &["consume", "q", "-p", "p", "-g", "default", "-e", "true"]).spawn().unwrap();
+    eventually(3 * PATIENCE, async || !broker.db.dead_letters().await.is_empty()).await;
+    assert_eq!(broker.db.dead_letters().await[0].group_name, "default");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_gets_the_producers_id_and_counts_only_its_own_runs() {
+    let (broker, folder) = (TestBroker::start().await, tempfile::tempdir().unwrap());
+    broker.configure("q", json!({"retryLimit": 0})).await;
+    broker.push_ids("q", "p", ["a", "b"]).await;
+    // Another consumer is delivered both messages, and starts only the first.
+    let popped = broker.pop(&Pop::partition("q", "p").group("g").all().batch(2)).await;
+    let mut nack = popped.messages[0].item("retry");
+    nack["started"] = true.into();
+    assert!(broker.ack_one("g", nack).await.success);
+    let program = r#"echo "$REGENT_MESSAGE_ID:$REGENT_MESSAGE_ATTEMPT" >> runs; false"#;
+    for _ in 0..2 {
+        let line = ["consume", "q", "-g", "g", "-n", "2", "--exec", program];
+        let said = printed(&command(&broker, &line).current_dir(folder.path()).output().await.unwrap(), 0, &line);
+        assert!(said.contains("Message a failed"), "{said}");
+        says(&broker, 0, &["dlq", "replay", "--queue", "q"]).await;
+    }
+    assert_eq!(fs::read_to_string(folder.path().join("runs")).unwrap(), "a:2\nb:1\na:1\nb:1\n");
+}
