@@ -83,12 +83,19 @@ impl Envelope {
     }
 }
 
-/// Extracts `field` from a JSON record, for use as a partition name or message id. A number is used as written.
+/// Extracts `field` from a JSON record, for use as a partition name or message id. A number is used as written, so
+/// that a long one stays exact.
 fn name_in(record: &str, field: &str) -> Result<String, String> {
     let json = find(record, field)?;
     let name = match json.as_bytes().first() {
         Some(b'"') => serde_json::from_str(json).map_err(|_| format!("the field {field:?} is not valid Unicode"))?,
         Some(b'{' | b'[' | b'n') => return Err(format!("the field {field:?} must be a string or a number")),
+        Some(b'-' | b'0'..=b'9') if !is_plain_number(json) => {
+            return Err(format!(
+                "the field {field:?} is the number {json}, which has several spellings, and each would be another \
+                 partition or id. Write it as a string, or in its plain form, such as 7 instead of 7.0 or 7e0"
+            ));
+        }
         _ => json.to_owned(),
     };
     // Validate the name before anything is sent. The broker would silently replace an empty name with a default, and
@@ -99,6 +106,12 @@ fn name_in(record: &str, field: &str) -> Result<String, String> {
         _ if name.contains('\0') => Err(format!("the field {field:?} contains a NUL character")),
         _ => Ok(name),
     }
+}
+
+/// Whether a JSON number has no exponent, needless zero or needless sign. Each value has exactly one such spelling.
+fn is_plain_number(json: &str) -> bool {
+    let is_padded = json.contains('.') && json.ends_with('0');
+    !(is_padded || json.contains(['e', 'E']) || json == "-0")
 }
 
 /// Returns the JSON text of the field `path`. `a.b` means the field named "a.b" if it exists, or else `b` inside `a`.
@@ -125,8 +138,8 @@ mod tests {
     #[test]
     fn names_are_taken_from_fields_as_they_were_written() {
         let record =
-            r#"{"n": 12345678901234567890.0, "a.b": "M\u00fcller", "a": {"b": 1, "c": true}, "e": "", "z": null}"#;
-        for (field, name) in [("n", "12345678901234567890.0"), ("a.b", "Müller"), ("a.c", "true")] {
+            r#"{"n": 123456789012345678901, "a.b": "M\u00fcller", "a": {"b": 1, "c": true}, "e": "", "z": null}"#;
+        for (field, name) in [("n", "123456789012345678901"), ("a.b", "Müller"), ("a.c", "true")] {
             assert_eq!(name_in(record, field).as_deref(), Ok(name));
         }
         for (field, words) in

@@ -2,6 +2,7 @@
 
 mod administration;
 mod consuming;
+mod field_numbers;
 mod files;
 mod jobs;
 mod mistakes;
