@@ -154,7 +154,7 @@ enum Task {
     Serve,
     /// Push messages to a queue, from arguments, a file or standard input
     #[command(
-        after_help = "Examples:\n  regent push orders '{\"total\": 19.99}' --partition customer-42\n  regent push orders < orders.jsonl\n  regent push orders --file orders.json --each --id-field id\n  regent push orders --file orders.csv --csv --partition-field customer"
+        after_help = "After SIGINT or SIGTERM, the command stops reading, and takes up to 8 seconds to store what it has read. Unless that\nwas the whole input, it says where it stopped, and exits with code 1.\n\nExamples:\n  regent push orders '{\"total\": 19.99}' --partition customer-42\n  regent push orders < orders.jsonl\n  regent push orders --file orders.json --each --id-field id\n  regent push orders --file orders.csv --csv --partition-field customer"
     )]
     Push(Box<push::Push>),
     /// Receive the next messages of a consumer group

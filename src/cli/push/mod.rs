@@ -1,10 +1,11 @@
 //! `regent push`: pushes messages from arguments, a file or standard input.
 //!
 //! A regular file is read twice: once to check every record, and once to send them. A pipe can be read only once, so
-//! its records are sent as they arrive.
+//! its records are sent as they arrive. They exist nowhere else, so a signal ends only the reading (`stop.rs`).
 
 mod item;
 mod send;
+mod stop;
 
 use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom};
@@ -25,6 +26,7 @@ use super::records::{self, BadInput, Format, Record, csv};
 use super::validate;
 use item::Envelope;
 use send::Totals;
+use stop::Stop;
 
 /// The maximum number of messages in one request.
 const BATCH: usize = 1_000;
@@ -68,6 +70,16 @@ struct Item {
     is_array: bool,
 }
 
+/// The source of the records to send.
+enum Input {
+    /// A pipe, a socket or a terminal.
+    Stream(File),
+    Checked {
+        file: io::Take<File>,
+        messages: u64,
+    },
+}
+
 impl Push {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         if self.envelope.id.is_some() && self.payloads.len() != 1 {
@@ -97,8 +109,16 @@ impl Push {
             if self.dry_run.is_set {
                 return self.report_dry_run(items.len() as u64, out);
             }
+            let stop = Stop::on_signal()?;
             for batch in items.chunks(BATCH) {
-                totals.send(broker, batch).await?;
+                totals.send(broker, batch, &stop).await.map_err(|failure| match totals.sent() {
+                    0 => failure,
+                    sent => failure.and(&format!(
+                        "The broker has not confirmed message {}. {}",
+                        sent + 1,
+                        stored_before(&totals)
+                    )),
+                })?;
             }
             Ok(())
         };
@@ -157,14 +177,14 @@ impl Push {
     async fn push_input(&self, mut input: File, broker: &Broker, out: &Out, totals: &mut Totals) -> CliResult {
         if !input.metadata()?.is_file() {
             let is_typed = input.is_terminal();
-            return self.send(Box::new(input), None, broker, (!is_typed).then_some(out), totals).await;
+            return self.send(Input::Stream(input), broker, (!is_typed).then_some(out), totals).await;
         }
         let start = input.stream_position()?;
         let messages = self.check(Box::new(input.try_clone()?), out)?;
         // Send only the part that was checked, in case lines are appended to the file meanwhile.
         let length = input.stream_position()? - start;
         input.seek(SeekFrom::Start(start))?;
-        self.send(Box::new(input.take(length)), Some(messages), broker, Some(out), totals).await
+        self.send(Input::Checked { file: input.take(length), messages }, broker, Some(out), totals).await
     }
 
     /// Validates the whole input without sending anything, and returns the number of messages in it.
@@ -182,33 +202,43 @@ impl Push {
     }
 
     /// Pushes the input's records. A separate thread reads them, so that waiting for input never delays sending.
-    async fn send(
-        &self,
-        input: Box<dyn Read + Send>,
-        expected: Option<u64>,
-        broker: &Broker,
-        progress: Option<&Out>,
-        totals: &mut Totals,
-    ) -> CliResult {
+    async fn send(&self, input: Input, broker: &Broker, progress: Option<&Out>, totals: &mut Totals) -> CliResult {
+        let stop = Stop::on_signal()?;
+        // Once `closing` is cancelled, the record that is being read is the last.
+        let (input, expected, closing): (Box<dyn Read + Send>, _, _) = match input {
+            Input::Checked { file, messages } => (Box::new(file), Some(messages), stop.requested.clone()),
+            Input::Stream(file) => {
+                let stream = stop.guard(file);
+                let closing = stream.closing.clone();
+                (Box::new(stream), None, closing)
+            }
+        };
         let (sender, mut receiver) = mpsc::channel(BATCH);
         let (push, runtime, budget) = (self.clone(), Handle::current(), Arc::new(Semaphore::new(READ_AHEAD_BYTES)));
         let reader = tokio::task::spawn_blocking(move || {
-            push.each_item(input, &mut |item| {
+            let read = push.each_item(input, &mut |item| {
                 let bytes = item.json.len().min(READ_AHEAD_BYTES) as u32;
                 let permit = runtime.block_on(Arc::clone(&budget).acquire_many_owned(bytes));
-                sender.blocking_send((item, permit)).is_ok()
-            })
+                sender.blocking_send((item, permit)).is_ok() && !closing.is_cancelled()
+            });
+            (read, closing.is_cancelled())
         });
-        let (mut batch, mut has_array) = (Vec::new(), false);
-        while receiver.recv_many(&mut batch, BATCH).await > 0 {
+        let (mut batch, mut has_array, mut last_line) = (Vec::new(), false, None);
+        loop {
+            match stop.overdue.run_until_cancelled(receiver.recv_many(&mut batch, BATCH)).await {
+                Some(0) => break,
+                Some(_) => {}
+                None => return Err(interrupted(last_line)),
+            }
             let items: Vec<String> = batch.iter_mut().map(|(item, _)| std::mem::take(&mut item.json)).collect();
             let sent_before = totals.sent();
-            if let Err(failure) = totals.send(broker, &items).await {
+            if let Err(failure) = totals.send(broker, &items, &stop).await {
                 let line = batch.get((totals.sent() - sent_before) as usize).map_or(0, |(item, _)| item.line);
                 let stored = stored_before(totals);
                 return Err(failure.and(&format!("The broker has not confirmed the record on line {line}. {stored}")));
             }
             has_array |= batch.iter().any(|(item, _)| item.is_array);
+            last_line = batch.last().map(|(item, _)| item.line);
             batch.clear();
             if let Some(out) = progress {
                 let sent = count(&totals.sent().into());
@@ -218,9 +248,12 @@ impl Push {
                 });
             }
         }
-        let read = reader.await.map_err(|error| Failure::Failed(error.to_string()))?;
+        let (read, is_closed) = reader.await.map_err(|error| Failure::Failed(error.to_string()))?;
         if let Some(out) = progress {
             out.progress("");
+        }
+        if is_closed && expected != Some(totals.sent()) && matches!(read, Ok(()) | Err(BadInput::Unreadable(_))) {
+            return Err(interrupted(last_line));
         }
         read.map_err(|bad| self.failure(bad).and(&stored_before(totals)))?;
         match totals.sent() {
@@ -263,6 +296,14 @@ impl Push {
             _ => Failure::Usage(format!("{source}, {bad}")),
         }
     }
+}
+
+/// The failure of a command that has stopped between two requests. `last_line` is where its last record starts.
+fn interrupted(last_line: Option<usize>) -> Failure {
+    Failure::Failed(match last_line {
+        Some(line) => format!("Interrupted after the record on line {line}. The rest of the input was not sent."),
+        None => "Interrupted before the first record. Nothing was stored.".to_owned(),
+    })
 }
 
 fn stored_before(totals: &Totals) -> String {

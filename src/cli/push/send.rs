@@ -6,8 +6,9 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::stop::{STOP_TIMEOUT, Stop};
 use crate::cli::client::{Backoff, Broker};
-use crate::cli::output::{CliResult, Out, count, note};
+use crate::cli::output::{CliResult, Failure, Out, count, counted, note};
 
 /// The time limit for retrying a push request that the broker keeps rejecting with HTTP 429.
 const THROTTLED_MAX: Duration = Duration::from_secs(60);
@@ -37,13 +38,15 @@ impl Totals {
     }
 
     /// Pushes `items` in order. A request is retried only after a 413 or 429, which guarantee that nothing was stored.
-    pub async fn send(&mut self, broker: &Broker, mut items: &[String]) -> CliResult {
+    pub async fn send(&mut self, broker: &Broker, mut items: &[String], stop: &Stop) -> CliResult {
         let mut length = items.len();
         let (mut started, mut backoff) = (Instant::now(), Backoff::default());
         while !items.is_empty() {
             let (batch, rest) = items.split_at(length.min(items.len()));
             let body = format!(r#"{{"items":[{}]}}"#, batch.join(","));
-            match broker.call(Method::POST, "/api/v1/push", Some(body)).await {
+            let response =
+                stop.overdue.run_until_cancelled(broker.call(Method::POST, "/api/v1/push", Some(body))).await;
+            match response.ok_or_else(|| unconfirmed(batch.len()))? {
                 Ok(results) => {
                     self.add(results);
                     (items, started, backoff) = (rest, Instant::now(), Backoff::default());
@@ -55,7 +58,9 @@ impl Totals {
                             note(&format!("{failure}. Retrying for up to {} s.", THROTTLED_MAX.as_secs()));
                             self.noted_at = Some(Instant::now());
                         }
-                        sleep(backoff.after(&failure)).await;
+                        if stop.overdue.run_until_cancelled(sleep(backoff.after(&failure))).await.is_none() {
+                            return Err(failure.and("Interrupted while waiting to retry."));
+                        }
                     }
                     _ => return Err(failure),
                 },
@@ -96,4 +101,14 @@ impl Totals {
             out.line(text)
         })
     }
+}
+
+/// The failure of a command that had to stop while it was waiting for the response to a request.
+fn unconfirmed(records: usize) -> Failure {
+    Failure::Failed(format!(
+        "Interrupted, and the push did not finish within {} s. The last request, with {}, may have been stored. \
+         Later records were not sent.",
+        STOP_TIMEOUT.as_secs(),
+        counted(records as u64, "record")
+    ))
 }
