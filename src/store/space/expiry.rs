@@ -119,16 +119,22 @@ const TAKE_IDLE_GROUP: &str = concat!(
 );
 
 /// One row for the group `$5`, or for each group if `$6` is true, and one without a group for the whole page.
+/// `held_at` is the latest time up to now at which the group `$5` had a paused partition or a delayed retry.
 const PROGRESS_IN_PAGE: &str = concat!(
     "SELECT c.group_id, count(DISTINCT p.id) AS partitions, min(p.name) AS last, \
        coalesce(sum(greatest(c.committed + 1 - p.log_start, 0)), 0)::bigint AS finished, \
-       bool_or(c.group_id = $5 AND (c.lease_expires_at > now() AND c.worker_id IS NOT NULL OR c.message_leases > 0)) IS TRUE AS is_leased FROM ",
+       bool_or(c.group_id = $5 AND (c.lease_expires_at > now() AND c.worker_id IS NOT NULL OR c.message_leases > 0)) IS TRUE AS is_leased, \
+       max(least(h.until, now())) FILTER (WHERE h.until IS NOT NULL) AS held_at FROM ",
     descending_page!("$1", "$2::text", "$3", "$4"),
     "LEFT JOIN LATERAL (SELECT * FROM ",
     position_of!("$5"),
     " c WHERE NOT $6 UNION ALL SELECT * FROM ",
     positions!(),
-    " c WHERE $6) c ON true GROUP BY ROLLUP (c.group_id)"
+    " c WHERE $6) c ON true \
+     LEFT JOIN LATERAL (SELECT greatest(c.paused_until, CASE WHEN c.handed_out IS NULL THEN c.not_before ELSE ( \
+         SELECT max(due_at) FILTER (WHERE lease_id IS NULL AND is_waiting IS NOT TRUE) FROM queen.deliveries \
+         WHERE partition_id = c.partition_id AND group_id = c.group_id AND log_offset > greatest(c.committed, p.log_start - 1)) END) AS until \
+       WHERE c.group_id = $5 OFFSET 0) h ON true GROUP BY ROLLUP (c.group_id)"
 );
 
 /// A pop updates the group's row in `queen.group_uses` before it claims, so it either prevents this deletion or finds
@@ -176,6 +182,7 @@ struct Progress {
     /// The number of stored messages that the group has finished.
     finished: i64,
     is_leased: bool,
+    held_at: Option<DateTime<Utc>>,
 }
 
 impl Store {
@@ -231,12 +238,13 @@ impl Store {
         Ok(is_deleted.then_some((GroupId(group.id), QueueId(group.queue_id))))
     }
 
-    /// A lease is recorded as a use. The group that is ahead of all others is needed until its completed messages are
-    /// deleted, because without it they would no longer count as completed, and could stay forever.
+    /// A lease is recorded as a use, and so are a paused partition and a delayed retry, up to their end. The group that is
+    /// ahead of all others is needed until its completed messages are deleted, because without it they would no longer
+    /// count as completed, and could stay forever.
     async fn is_group_needed(&self, group: &IdleGroup) -> StoreResult<bool> {
         let compares = group.is_due && group.deletes_completed;
         let mut finished: HashMap<i32, i64> = HashMap::new();
-        let mut before: Option<String> = None;
+        let (mut before, mut held_at) = (None::<String>, None);
         loop {
             let query = sqlx::query_as(PROGRESS_IN_PAGE).bind(group.queue_id).bind(before).bind(PAGE_PARTITIONS);
             let query = query.bind(self.has_old_versions()).bind(group.id).bind(compares);
@@ -244,6 +252,7 @@ impl Store {
             if rows.iter().any(|row| row.is_leased) {
                 return self.record_group_use(GroupId(group.id)).await.map(|()| true);
             }
+            held_at = rows.iter().map(|row| row.held_at).fold(held_at, Ord::max);
             for (id, messages) in rows.iter().filter_map(|row| Some((row.group_id?, row.finished))) {
                 *finished.entry(id).or_default() += messages;
             }
@@ -251,6 +260,11 @@ impl Store {
             if before.is_none() {
                 break;
             }
+        }
+        if held_at > Some(group.used_at) {
+            let sql = "UPDATE queen.group_uses SET used_at = greatest(used_at, $2) WHERE group_id = $1";
+            sqlx::query(sql).bind(group.id).bind(held_at).execute(&self.claims).timed(DURING).await?;
+            return Ok(true);
         }
         let own = finished.remove(&group.id).unwrap_or(0);
         Ok(compares && own > finished.into_values().max().unwrap_or(0))
