@@ -72,10 +72,16 @@ impl Broker {
         supervisor.repeat("watched_queues", 2 * statistics.interval(), &handles, |(activity, store)| async move {
             activity.watched().refresh(&store).await
         });
-        let handles = (self.ack.clone(), self.store.clone(), self.ready.clone(), self.peers.id());
-        supervisor.repeat("consumer_reports", REPORT_INTERVAL, &handles, |(ack, store, ready, id)| async move {
-            ack.consumers().report(&store, &ready, id).await
-        });
+        let handles =
+            (self.ack.clone(), self.store.clone(), self.ready.clone(), self.activity.clone(), self.peers.id());
+        supervisor.repeat(
+            "consumer_reports",
+            REPORT_INTERVAL,
+            &handles,
+            |(ack, store, ready, activity, id)| async move {
+                ack.consumers().report(&store, &ready, activity.recent_pops(), id).await
+            },
+        );
         supervisor.repeat("survey", survey::INTERVAL, &self.store, |store| async move { store.survey().await });
         supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
         self.problems.work(supervisor);

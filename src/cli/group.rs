@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use hyper::StatusCode;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped};
@@ -30,10 +31,14 @@ pub struct Group {
     /// Act on the group in this queue only, instead of in all queues
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
-    /// Permanently delete the consumer group and its offsets. Stop its consumers first, because a consumer that is
-    /// still running re-creates the group with its next pop
+    /// Permanently delete the consumer group and its offsets. This is refused while the group holds a lease or has
+    /// popped in the last 30 seconds
     #[arg(long, group = "act")]
     delete: bool,
+    /// Delete the group even if it is in use. A running consumer creates it again, and then repeats or skips the stored
+    /// messages
+    #[arg(long, requires = "delete", conflicts_with_all = ["pause", "resume"])]
+    force: bool,
     /// Stop delivering messages to this group, or with --partition only those of one partition. It can still acknowledge the messages that it holds
     #[arg(long, group = "act")]
     pause: bool,
@@ -154,6 +159,9 @@ impl Group {
         let path = format!("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/{verb}");
         let body = self.duration.map_or(json!({}), |duration| json!({"delayMs": milliseconds(duration)}));
         let pause = broker.post(&path, &body).await?;
+        if pause["newPartition"] == true {
+            note("This partition is new: the queue has no messages for it yet. If you expected some, check its name.");
+        }
         out.print_result(&pause, |out| match pause["pausedUntil"].as_str() {
             _ if self.resume => out.line(format!("Resumed {subject}.")),
             Some(end) => out.line(format!("Paused {subject} until {end}.")),
@@ -172,15 +180,33 @@ impl Group {
         let action =
             format!("permanently delete consumer group {} from {scope}, with {backlog}", group_argument(&self.name));
         let facts = json!({"consumerGroup": self.name, "queues": queues, "totalLag": unfinished});
-        if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
-            return Ok(());
-        }
         if let Some(queue) = &self.queue {
             path.push_str(&format!("/queues/{}", escaped(queue)));
         }
-        out.print_result(&broker.delete(&path).await?, |out| {
-            out.line(if entries.is_empty() { "Done." } else { "Deleted." })
-        })
+        if !self.force {
+            path.push_str("?ifUnused=true");
+            // Release 0.7.0 ignores `ifUnused`, but refuses a dry run.
+            broker.delete(&format!("{path}&dryRun=true")).await.map_err(with_remedy)?;
+        }
+        if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
+            return Ok(());
+        }
+        let deleted = broker.delete(&path).await.map_err(with_remedy)?;
+        out.print_result(&deleted, |out| out.line(if entries.is_empty() { "Done." } else { "Deleted." }))
+    }
+}
+
+/// Adds the way out to the refusal of a deletion.
+fn with_remedy(failure: Failure) -> Failure {
+    match &failure {
+        Failure::Refused { status: StatusCode::CONFLICT, .. } => {
+            failure.and("Stop its consumers and try again, or pass --force.")
+        }
+        Failure::Refused { status: StatusCode::BAD_REQUEST, text, .. } if text.contains("dryRun") => Failure::Failed(
+            "This broker is too old to tell whether the group is in use. Stop the group's consumers, and pass --force."
+                .to_owned(),
+        ),
+        _ => failure,
     }
 }
 

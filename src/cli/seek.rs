@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::client::{Broker, escaped};
 use super::confirm::{Confirm, DryRun, ask};
 use super::names;
-use super::output::{CliResult, Failure, Out, count, note};
+use super::output::{CliResult, Failure, Out, count, counted, note, shell_word};
 use super::values::{Position, instant, timestamp};
 use crate::broker::problems::group_argument;
 use crate::input::unquoted;
@@ -32,6 +32,13 @@ pub struct Seek {
     /// Move the consumer group's position in this partition only, instead of in all partitions
     #[arg(long, short, value_name = "NAME")]
     partition: Option<String>,
+    /// Also move forwards, and skip the unread messages before the position. Without this option, the group only moves
+    /// backwards, unless the position is "end"
+    #[arg(long)]
+    skip: bool,
+    /// Create the consumer group at this position if the queue does not have it
+    #[arg(long)]
+    create: bool,
     #[command(flatten)]
     dry_run: DryRun,
 }
@@ -44,33 +51,29 @@ impl Seek {
             path.push_str(&format!("/partitions/{}", escaped(partition)));
         }
         path.push_str("/seek");
-        body["dryRun"] = true.into();
+        let is_new = self.create && names::new_group(broker, &self.group, &self.queue).await.is_some();
+        let only_rewinds = !(self.skip || is_new || body["toEnd"] == true);
+        (body["rewindOnly"], body["dryRun"]) = (only_rewinds.into(), true.into());
         let mut plan = match broker.post(&path, &body).await {
-            Err(failure) if failure.is_not_found() => {
-                return Err(names::missing_queue(broker, &self.queue).await.map_or(failure, Failure::Failed));
-            }
+            Err(failure) if failure.is_not_found() => return Err(self.explain_not_found(broker, failure).await),
             plan => plan?,
         };
-        let new_group = names::new_group(broker, &self.group, &self.queue).await;
-        new_group.iter().for_each(|text| note(text));
-        let field = |key: &str| count(&plan[key]);
-        let text = format!(
-            "Partitions affected: {}. Messages to redeliver: {}. Unread messages to skip: {}. Leases to release: {}.",
-            field("partitions"),
-            field("readAgain"),
-            field("skipped"),
-            field("leasesEnded"),
-        );
-        let text = if plan["truncated"] == true {
-            format!("{text} The real numbers are higher, because not all partitions were counted.")
-        } else {
-            text
+        let creates_group = match plan["createsGroup"].as_bool() {
+            Some(creates_group) => creates_group,
+            None => names::new_group(broker, &self.group, &self.queue).await.is_some(),
         };
+        if creates_group && !self.create {
+            return Err(self.group_not_found(broker).await);
+        }
+        if only_rewinds {
+            check_rewind(&plan, !self.dry_run.is_set && body.get("offset").is_some())?;
+        }
+        let text = summary(&plan);
         if self.dry_run.is_set {
-            plan["createsGroup"] = new_group.is_some().into();
+            plan["createsGroup"] = creates_group.into();
             return out.print_result(&plan, |out| out.line(text));
         }
-        let verb = if new_group.is_some() { "Create" } else { "Move" };
+        let verb = if creates_group { "Create" } else { "Move" };
         ask(
             out,
             Confirm::Always,
@@ -78,8 +81,29 @@ impl Seek {
         )?;
         body["dryRun"] = Value::Null;
         let mut response = broker.post(&path, &body).await?;
-        response["createsGroup"] = new_group.is_some().into();
-        out.print_result(&response, |out| out.line(format!("{text} Done.")))
+        response["createsGroup"] = creates_group.into();
+        if let Some(skipped) = response.get("skipped") {
+            plan["skipped"] = skipped.clone();
+        }
+        out.print_result(&response, |out| out.line(format!("{} Done.", summary(&plan))))
+    }
+
+    async fn explain_not_found(&self, broker: &Broker, failure: Failure) -> Failure {
+        if let Some(text) = names::missing_queue(broker, &self.queue).await {
+            Failure::Failed(text)
+        } else if !self.create && names::new_group(broker, &self.group, &self.queue).await.is_some() {
+            self.group_not_found(broker).await
+        } else {
+            failure
+        }
+    }
+
+    async fn group_not_found(&self, broker: &Broker) -> Failure {
+        let groups = names::groups(broker, Some(&self.queue)).await.unwrap_or_default();
+        let (name, near) = (shell_word(group_argument(&self.group)), names::group_suggestion(&self.group, &groups));
+        Failure::Failed(format!(
+            "Consumer group not found: {name}.{near} To create it at this position, pass --create."
+        ))
     }
 
     /// Converts `--to` into the fields of the seek request that specify the new position.
@@ -124,4 +148,35 @@ impl Seek {
             }
         }
     }
+}
+
+/// Refuses a rewind that an older broker would turn into a skip. With `must_move`, it also refuses one whose position
+/// lies ahead of the group everywhere, because the user has then meant to skip.
+fn check_rewind(plan: &Value, must_move: bool) -> CliResult {
+    let is_positive = |key: &str| plan[key].as_u64() > Some(0);
+    let may_have_unread = is_positive("skipped") || is_positive("unreadKept") || plan["truncated"] == true;
+    let why = if may_have_unread && plan["supportsRewindOnly"] != true {
+        "A broker of release 0.7.0 is running, and would skip the unread messages before this position. Upgrade it first, or pass --skip to skip them."
+    } else if must_move && is_positive("unreadKept") && !is_positive("readAgain") && plan["truncated"] != true {
+        "This offset lies ahead of the consumer group. To skip the unread messages before it, pass --skip."
+    } else {
+        return Ok(());
+    };
+    Err(Failure::Failed(format!("{why} Nothing was changed.")))
+}
+
+fn summary(plan: &Value) -> String {
+    let [partitions, again, skipped, leases] =
+        ["partitions", "readAgain", "skipped", "leasesEnded"].map(|key| count(&plan[key]));
+    let mut text = format!(
+        "Partitions affected: {partitions}. Messages to redeliver: {again}. Unread messages to skip: {skipped}. Leases to release: {leases}."
+    );
+    if let Some(kept) = plan["unreadKept"].as_u64().filter(|kept| *kept > 0) {
+        let kept = counted(kept, "unread message");
+        text.push_str(&format!(" The group keeps {kept} before this position, unless you pass --skip."));
+    }
+    if plan["truncated"] == true {
+        text.push_str(" The real numbers are higher, because not all partitions were counted.");
+    }
+    text
 }

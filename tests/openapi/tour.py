@@ -149,7 +149,7 @@ class Tour:
     def administration(self) -> None:
         group = "consumer-groups/fast"
         self.call("POST", f"{group}/subscription", {"subscriptionTimestamp": LONG_AGO})
-        for body in ({"timestamp": LONG_AGO, "dryRun": True}, {"toEnd": True}):
+        for body in ({"timestamp": LONG_AGO, "rewindOnly": True, "dryRun": True}, {"toEnd": True}):
             self.call("POST", f"{group}/queues/orders/seek", body)
             self.call("POST", f"{group}/queues/orders/partitions/eu/seek", body)
             self.call("POST", f"{group}/queues/none/seek", body, 404)
@@ -157,11 +157,13 @@ class Tour:
             self.call("POST", f"{group}/queues/orders/{action}")
             self.call("POST", f"{group}/queues/none/{action}", None, 404)
             self.call("POST", f"{group}/queues/orders/partitions/eu/{action}", {"delayMs": 60000} if action == "pause" else None)
-            self.call("POST", f"{group}/queues/orders/partitions/none/{action}", None, 404)
+            self.call("POST", f"{group}/queues/orders/partitions/new/{action}")
+            self.call("POST", f"{group}/queues/none/partitions/none/{action}", None, 404)
             self.call("GET", "consumer-groups?consumers=true")
         for path in ("messages", "partitions/eu", "partitions/eu/messages/order-5"):
             self.call("DELETE", f"resources/queues/orders/{path}?dryRun=true")
             self.call("DELETE", f"resources/queues/none/{path}", status=404)
+        self.call("DELETE", f"{group}?dryRun=true")
         for path in (f"{group}/queues/orders", group, "resources/queues/sums", "resources/queues/none", "resources/queues?name=none"):
             self.call("DELETE", path)
         for path in ("resources/queues/orders/pause", "resources/queues/orders/resume", "stats/refresh", "/auth/logout"):

@@ -6,6 +6,7 @@
 
 use chrono::{DateTime, Utc};
 
+use crate::broker::admin::group_use::{GroupUse, Reports, UseCheck};
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::catalog::{removal, staged_wait};
 use crate::broker::concurrency::detached::run_to_completion;
@@ -14,7 +15,7 @@ use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 pub use crate::store::admin::pauses::PartitionSwitch;
-pub use crate::store::admin::seeks::SeekTo;
+pub use crate::store::admin::seeks::{SeekResult, SeekTo, Unread};
 use crate::store::catalog::pauses::Pause;
 use crate::store::space::expiry::IdleGroup;
 use crate::store::staged::backlog::StagedScope;
@@ -24,6 +25,8 @@ use crate::store::{Store, StoreResult};
 #[derive(Clone, Copy, Debug)]
 pub enum Switched {
     Done(Pause),
+    /// The pause has created the partition, whose name may therefore be mistyped.
+    Created(Pause),
     NoGroup,
     NoPartition,
 }
@@ -40,15 +43,36 @@ impl GroupAdmin {
         GroupAdmin { store, memory, peers }
     }
 
-    /// Moves the group's cursors in a queue, or in one of its partitions. Returns the number of partitions covered, or
-    /// `None` if there are none.
+    pub async fn exists(&self, group: &str, queue: QueueName<&str>) -> BrokerResult<bool> {
+        Ok(!self.store.group_on_queues(queue.tenant, group, Some(queue.name)).await?.is_empty())
+    }
+
+    /// Whether a broker of release 0.7.0 is running, on which every seek skips the unread messages before its target.
+    pub async fn has_older_broker(&self) -> BrokerResult<bool> {
+        Ok(self.store.has_older_broker().await?)
+    }
+
+    /// Returns why the group counts as in use on this queue, or on any queue.
+    pub async fn find_use(
+        &self,
+        tenant: TenantId,
+        group: &str,
+        queue: Option<&str>,
+        reports: Reports,
+    ) -> BrokerResult<Option<GroupUse>> {
+        UseCheck { store: &self.store, memory: &self.memory, tenant, group }.run(queue, reports).await
+    }
+
+    /// Moves the group's cursors in a queue, or in one of its partitions, and creates the group if it is missing. Returns
+    /// `None` if there is no such partition.
     pub async fn seek(
         &self,
         group: &str,
         queue: QueueName<&str>,
         partition: Option<&str>,
         to: SeekTo,
-    ) -> BrokerResult<Option<i64>> {
+        unread: Unread,
+    ) -> BrokerResult<Option<SeekResult>> {
         if to == SeekTo::End {
             let scope = StagedScope { tenant: queue.tenant, queue: Some(queue.name), partition };
             staged_wait::before_seek(&self.store, scope).await?;
@@ -56,7 +80,7 @@ impl GroupAdmin {
         let (admin, group, queue) = (self.clone(), group.to_owned(), queue.to_owned());
         let partition = partition.map(str::to_owned);
         run_to_completion(async move {
-            let sought = match admin.store.seek(queue.borrow(), partition.as_deref(), &group, to).await {
+            let sought = match admin.store.seek(queue.borrow(), partition.as_deref(), &group, to, unread).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(sought)) => sought,
                 // A seek commits in batches, so some cursors may have moved despite the error.
@@ -72,12 +96,17 @@ impl GroupAdmin {
             } else {
                 admin.forget(queue.tenant, &group, &[sought.group]);
             }
-            Ok(Some(sought.partitions))
+            // The seek may have ended a delay that kept the group from expiring.
+            if let Err(error) = admin.store.record_group_use(sought.group).await {
+                tracing::debug!(%error, "the seek did not restart the group's idle time");
+            }
+            Ok(Some(sought))
         })
         .await
     }
 
-    /// Pauses or resumes the group in one partition. A pause needs no notification, because every claim reads it.
+    /// Pauses or resumes the group in one partition, which a pause creates if necessary. A pause needs no notification,
+    /// because every claim reads it.
     pub async fn switch_partition(
         &self,
         group: &str,
@@ -87,7 +116,17 @@ impl GroupAdmin {
     ) -> BrokerResult<Switched> {
         let target = self.store.pause_target(queue, group, partition).await?;
         let Some((queue, group)) = target.group() else { return Ok(Switched::NoGroup) };
-        let Some(partition) = target.partition() else { return Ok(Switched::NoPartition) };
+        let (found, done): (_, fn(Pause) -> Switched) = match (target.partition(), switch) {
+            (None, PartitionSwitch::Pause(_)) => {
+                (self.store.create_empty_partition(queue, partition).await?, Switched::Created)
+            }
+            (found, _) => (found, Switched::Done),
+        };
+        let Some(partition) = found else { return Ok(Switched::NoPartition) };
+        // A resume erases the pause that kept the group from expiring, and a pause may come just before the expiry.
+        if target.expires_groups {
+            self.store.record_group_use(group).await?;
+        }
         let admin = self.clone();
         run_to_completion(async move {
             let pause = admin.store.switch_partition(group, partition, switch).await;
@@ -97,7 +136,7 @@ impl GroupAdmin {
                 admin.memory.forget_cursor(group, partition);
                 admin.peers.cursor_moved(queue, group, partition);
             }
-            Ok(pause?.map_or(Switched::NoPartition, Switched::Done))
+            Ok(pause?.map_or(Switched::NoPartition, done))
         })
         .await
     }

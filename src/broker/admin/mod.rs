@@ -3,6 +3,7 @@
 
 pub mod audit;
 pub mod dead_letters;
+pub mod group_use;
 pub mod groups;
 pub mod letter_jobs;
 pub mod maintenance;

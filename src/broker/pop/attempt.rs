@@ -19,8 +19,19 @@ use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::ReadyGroup;
 use crate::broker::ready::waiter::LeaseTerms;
+use crate::broker::statistics::recent_pops::PopKey;
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueName};
 use crate::store::catalog::groups::{GroupRow, Registration};
+
+fn pop_key(request: &PopRequest) -> PopKey {
+    match &request.scope {
+        Scope::Queue(queue) | Scope::Partition(queue, _) => PopKey::of_queue(queue.tenant, &request.group, &queue.name),
+        Scope::Labels(labels) => {
+            let [namespace, task] = [&labels.namespace, &labels.task].map(|label| label.as_deref().unwrap_or_default());
+            PopKey::of_labels(labels.tenant, &request.group, namespace, task)
+        }
+    }
+}
 
 impl PopPath {
     pub(super) async fn attempt(
@@ -29,6 +40,7 @@ impl PopPath {
         is_first: bool,
         handed: Option<Box<HandedLease>>,
     ) -> BrokerResult<Attempt> {
+        self.activity.recent_pops().record(pop_key(&call.request));
         let name = match &call.request.scope {
             Scope::Labels(labels) => return Box::pin(self.attempt_labels(&call.request, labels, call.deadline)).await,
             Scope::Queue(name) | Scope::Partition(name, _) => name,

@@ -1,5 +1,5 @@
-//! Publishes this broker's waiting consumers, late acks and the acks under old leases, so that any broker can show the
-//! totals of a group.
+//! Publishes this broker's waiting consumers, recent pops, late acks and the acks under old leases, so that any broker
+//! can show the totals of a group.
 //!
 //! A background task samples the wait lists, and writes only if something has changed. Pops, and successful acks under
 //! young leases, do no work for it.
@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::ReadyIndex;
+use crate::broker::statistics::recent_pops::RecentPops;
 use crate::ids::{GroupId, LeaseId, NAME_BYTES_MAX, PartitionId, uuid_time_ms};
 use crate::store::Store;
 use crate::store::statistics::consumers::{ConsumerReport, LateGroup};
@@ -56,7 +57,8 @@ struct State {
     /// The database generation to which the group ids belong.
     generation: u64,
     stored: ConsumerReport,
-    /// Whether the database may have something other than `stored`.
+    stored_pop_keys: Vec<i64>,
+    /// Whether the database may have something other than `stored` and `stored_pop_keys`.
     is_in_doubt: bool,
 }
 
@@ -80,8 +82,8 @@ impl ConsumerWatch {
         }
     }
 
-    pub async fn report(&self, store: &Store, ready: &ReadyIndex, broker: Uuid) -> BrokerResult<()> {
-        self.report_counts(store, ready, broker).await?;
+    pub async fn report(&self, store: &Store, ready: &ReadyIndex, pops: &RecentPops, broker: Uuid) -> BrokerResult<()> {
+        self.report_counts(store, ready, pops.sweep(), broker).await?;
         let leases: Vec<Uuid> = self.state.lock().acked_leases.drain().collect();
         if !leases.is_empty() {
             store.record_lease_acks(&leases).await?;
@@ -89,7 +91,13 @@ impl ConsumerWatch {
         Ok(())
     }
 
-    async fn report_counts(&self, store: &Store, ready: &ReadyIndex, broker: Uuid) -> BrokerResult<()> {
+    async fn report_counts(
+        &self,
+        store: &Store,
+        ready: &ReadyIndex,
+        pop_keys: Vec<i64>,
+        broker: Uuid,
+    ) -> BrokerResult<()> {
         let new_acks = self.state.lock().begin(store.generation().current());
         let late = if new_acks.is_empty() { Vec::new() } else { store.late_groups(&new_acks).await? };
         let mut report = self.state.lock().add(&late, Instant::now());
@@ -98,14 +106,14 @@ impl ConsumerWatch {
         }
         {
             let mut state = self.state.lock();
-            state.is_in_doubt |= state.stored != report;
+            state.is_in_doubt |= state.stored != report || state.stored_pop_keys != pop_keys;
             if !state.is_in_doubt {
                 return Ok(());
             }
         }
-        store.report_consumers(broker, &report).await?;
+        store.report_consumers(broker, &report, &pop_keys).await?;
         let mut state = self.state.lock();
-        state.stored = report;
+        (state.stored, state.stored_pop_keys) = (report, pop_keys);
         state.is_in_doubt = false;
         Ok(())
     }
@@ -116,7 +124,7 @@ impl State {
     fn begin(&mut self, generation: u64) -> BTreeMap<(PartitionId, String), i64> {
         if std::mem::replace(&mut self.generation, generation) != generation {
             self.periods.clear();
-            self.is_in_doubt |= !self.stored.is_empty();
+            self.is_in_doubt |= !self.stored.is_empty() || !self.stored_pop_keys.is_empty();
         }
         std::mem::take(&mut self.new_acks)
     }

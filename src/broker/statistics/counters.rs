@@ -11,6 +11,7 @@ use dashmap::mapref::one::Ref;
 use foldhash::HashSet;
 use parking_lot::Mutex;
 
+use super::recent_pops::RecentPops;
 use super::totals::{Count, Totals};
 use super::watched_queues::WatchedQueues;
 use crate::broker::concurrency::counted_map::CountedMap;
@@ -70,6 +71,7 @@ pub struct Activity {
     edited: Mutex<HashSet<QueueId>>,
     totals: Totals,
     watched: WatchedQueues,
+    recent_pops: RecentPops,
 }
 
 /// A bounded set of recently written partitions. New entries go into `young`. When that is full, it replaces `old`.
@@ -95,6 +97,10 @@ impl Activity {
     /// Returns the queues that have their own Prometheus time series.
     pub fn watched(&self) -> &WatchedQueues {
         &self.watched
+    }
+
+    pub fn recent_pops(&self) -> &RecentPops {
+        &self.recent_pops
     }
 
     /// Marks the queue as changed, so that its saved statistics are recomputed.

@@ -5,6 +5,7 @@ pub mod consumers;
 pub mod counters;
 mod group_lags;
 pub mod minutes;
+pub mod recent_pops;
 pub mod reuse;
 pub mod snapshots;
 pub mod totals;

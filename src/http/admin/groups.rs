@@ -6,15 +6,17 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::{Map, Value, json};
 
-use crate::broker::admin::groups::SeekTo;
-use crate::http::error::{ApiError, ApiResult, ERROR};
+use crate::broker::admin::group_use::Reports;
+use crate::broker::admin::groups::{SeekTo, Unread};
+use crate::broker::error::BrokerError;
+use crate::http::error::{ApiError, ApiResult, ERROR, envelope};
 use crate::http::json::whole;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object, time_of};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::{ABSENT, Route, route};
+use crate::http::routes::{ABSENT, ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
 use crate::http::schema::{
     BOOLEAN, COUNT, FALSE, INTEGER, Schema, TEXT, TIME, TRUE, component, fields_of, one_of, optional, required,
@@ -23,11 +25,13 @@ use crate::http::state::AppState;
 
 pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/consumer-groups/{group}" Admin Tenant "Delete a consumer group from all queues" => delete)
-        .query(&[&[DELETE_METADATA]])
-        .returns(GroupDeleted::SCHEMA),
+        .query(DELETE_QUERY)
+        .returns(GroupDeleted::SCHEMA)
+        .responses(&[IN_USE]),
     route!(delete "/api/v1/consumer-groups/{group}/queues/{queue}" Admin Tenant "Delete a consumer group from one queue" => delete_of_queue)
-        .query(&[&[DELETE_METADATA]])
-        .returns(GroupDeleted::SCHEMA),
+        .query(DELETE_QUERY)
+        .returns(GroupDeleted::SCHEMA)
+        .responses(&[IN_USE]),
     route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Change a group's subscription timestamp" => subscription)
         .deletes()
         .audited()
@@ -62,6 +66,11 @@ const SEEK_REQUEST: Schema = component(
         optional("timestamp", TIME, "Continue with the first message stored at or after this time"),
         optional("offset", COUNT, "Continue with the message at this offset, on each partition that the seek covers"),
         optional("toEnd", BOOLEAN, "Skip all stored messages"),
+        optional(
+            "rewindOnly",
+            BOOLEAN,
+            "Keep the unread messages before the position, instead of skipping them; default false",
+        ),
         optional(
             "dryRun",
             BOOLEAN,
@@ -122,6 +131,8 @@ models! {
         #[serde(flatten)]
         target: SeekTarget,
         partitions_updated: i64,
+        /// Number of unread messages that were skipped.
+        skipped: i64,
     }
 
     /// The group's cursor on the partition was moved.
@@ -133,6 +144,8 @@ models! {
         #[serde(flatten)]
         target: SeekTarget,
         updated: bool = TRUE,
+        /// Number of unread messages that were skipped.
+        skipped: i64,
     }
 
     /// What a seek would do.
@@ -146,7 +159,13 @@ models! {
         read_again: i64,
         /// Number of messages that would be skipped.
         skipped: i64,
+        /// Number of unread messages before the position that `rewindOnly` would keep.
+        unread_kept: i64,
         leases_ended: i64,
+        /// Whether the group does not exist, so that the seek would create it.
+        creates_group: bool,
+        /// Whether every running broker knows `rewindOnly`. Release 0.7.0 ignores it.
+        supports_rewind_only: bool,
         /// Whether the counts cover only some of the partitions.
         truncated: bool,
     }
@@ -154,6 +173,9 @@ models! {
     /// The group was deleted. An unknown group is not an error.
     struct GroupDeleted<'a> {
         success: bool = TRUE,
+        /// Present in a dry run, which deletes nothing.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        dry_run: Option<bool>,
         consumer_group: &'a str,
         /// Number of deleted cursors.
         deleted_partitions: i64,
@@ -184,10 +206,15 @@ pub async fn seek_queue(
     check_name("queue", &queue)?;
     let no_destination = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
     let to = destination(&body)?.ok_or_else(no_destination)?;
-    if flag_of(&object(&body)?, "dryRun")? {
-        return preview(&state, caller, &group, &queue, None, to).await.map(nothing_done);
+    let fields = object(&body)?;
+    let (admin, unread) = (state.broker()?.group_admin(), unread_of(&fields, to)?);
+    if flag_of(&fields, "dryRun")? {
+        return preview(&state, caller, &group, &queue, None, to, unread).await.map(nothing_done);
     }
-    let Some(partitions) = state.broker()?.group_admin().seek(&group, caller.queue(&queue), None, to).await? else {
+    if unread == Unread::Keep && !admin.exists(&group, caller.queue(&queue)).await? {
+        return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
+    }
+    let Some(sought) = admin.seek(&group, caller.queue(&queue), None, to, unread).await? else {
         let body = json!({"success": false, "error": "Queue not found or has no partitions", "consumerGroup": group,
                           "queueName": queue, "partitionsUpdated": 0});
         return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
@@ -197,7 +224,8 @@ pub async fn seek_queue(
         consumer_group: &group,
         queue_name: &queue,
         target: seek_target(to),
-        partitions_updated: partitions,
+        partitions_updated: sought.partitions,
+        skipped: sought.skipped,
     }))
 }
 
@@ -212,14 +240,18 @@ pub async fn seek_partition(
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;
     let to = destination(&body)?.unwrap_or(SeekTo::End);
-    if flag_of(&object(&body)?, "dryRun")? {
-        return preview(&state, caller, &group, &queue, Some(&partition), to).await.map(nothing_done);
+    let fields = object(&body)?;
+    let (admin, unread) = (state.broker()?.group_admin(), unread_of(&fields, to)?);
+    if flag_of(&fields, "dryRun")? {
+        return preview(&state, caller, &group, &queue, Some(&partition), to, unread).await.map(nothing_done);
     }
-    let moved = state.broker()?.group_admin().seek(&group, caller.queue(&queue), Some(&partition), to).await?;
-    if moved.is_none() {
+    if unread == Unread::Keep && !admin.exists(&group, caller.queue(&queue)).await? {
+        return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
+    }
+    let Some(sought) = admin.seek(&group, caller.queue(&queue), Some(&partition), to, unread).await? else {
         let body = json!({"success": false, "error": "Partition not found"});
         return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
-    }
+    };
     Ok(reply(&PartitionSeekResult {
         success: true,
         consumer_group: &group,
@@ -227,7 +259,19 @@ pub async fn seek_partition(
         partition_name: &partition,
         target: seek_target(to),
         updated: true,
+        skipped: sought.skipped,
     }))
+}
+
+fn unread_of(body: &Map<String, Value>, to: SeekTo) -> ApiResult<Unread> {
+    match (flag_of(body, "rewindOnly")?, to) {
+        (false, _) => Ok(Unread::Skip),
+        (true, SeekTo::End) => Err(ApiError::BadRequest(
+            "rewindOnly needs a timestamp or an offset, because a seek to the end only skips; nothing was changed"
+                .to_owned(),
+        )),
+        (true, _) => Ok(Unread::Keep),
+    }
 }
 
 /// Reads a boolean field, which is false if it is absent or null.
@@ -246,9 +290,15 @@ async fn preview(
     queue: &str,
     partition: Option<&str>,
     to: SeekTo,
+    unread: Unread,
 ) -> ApiResult {
-    let found = state.broker()?.console().preview_seek(group, caller.queue(queue), partition, to).await?;
-    let Some(preview) = found else {
+    let (broker, queue) = (state.broker()?, caller.queue(queue));
+    let creates_group = !broker.group_admin().exists(group, queue).await?;
+    if creates_group && unread == Unread::Keep {
+        return Ok(envelope(StatusCode::NOT_FOUND, NO_GROUP));
+    }
+    let found = broker.console().preview_seek(group, queue, partition, to).await?;
+    let Some(preview) = found.map(|preview| preview.with(unread)) else {
         let body = json!({"success": false, "dryRun": true, "error": "Queue or partition not found"});
         return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
     };
@@ -259,7 +309,10 @@ async fn preview(
         partitions: preview.partitions,
         read_again: preview.again,
         skipped: preview.skipped,
+        unread_kept: preview.unread,
         leases_ended: preview.leases,
+        creates_group,
+        supports_rewind_only: !broker.group_admin().has_older_broker().await?,
         truncated: preview.is_cut,
     }))
 }
@@ -291,15 +344,25 @@ async fn delete_of(
 ) -> ApiResult {
     check_name("group", group)?;
     queue.map_or(Ok(()), |queue| check_name("queue", queue))?;
-    let registration = Query::parse(query)?.boolean("deleteMetadata")?.unwrap_or(true);
-    let deleted = state.broker()?.group_admin().delete(caller.tenant, group, queue, registration).await?;
-    Ok(reply(&GroupDeleted {
+    let (query, admin) = (Query::parse(query)?, state.broker()?.group_admin());
+    let flag = |name: &str| query.boolean(name).map(|flag| flag.unwrap_or(query.given(name)));
+    let (registration, is_dry_run) = (query.boolean("deleteMetadata")?.unwrap_or(true), flag("dryRun")?);
+    let reports = if is_dry_run { Reports::Latest } else { Reports::Next };
+    if flag("ifUnused")?
+        && let Some(why) = admin.find_use(caller.tenant, group, queue, reports).await?
+    {
+        return Err(BrokerError::Conflict(format!("the consumer group is in use: {why}; nothing was deleted")).into());
+    }
+    let deleted = if is_dry_run { 0 } else { admin.delete(caller.tenant, group, queue, registration).await? };
+    let response = reply(&GroupDeleted {
         success: true,
+        dry_run: is_dry_run.then_some(true),
         consumer_group: group,
         deleted_partitions: deleted,
-        metadata_deleted: registration,
+        metadata_deleted: registration && !is_dry_run,
         queue_name: queue,
-    }))
+    });
+    Ok(if is_dry_run { nothing_done(response) } else { response })
 }
 
 /// Parses the position to seek to from a request body, if it names one. `toEnd: true` overrides a timestamp.
@@ -334,5 +397,14 @@ fn text_of<'a>(body: &'a Map<String, Value>, key: &str) -> ApiResult<Option<&'a 
     }
 }
 
-const DELETE_METADATA: Parameter =
-    Parameter::new("deleteMetadata", Kind::Boolean, "Also delete the group's stored start position; default true");
+const DELETE_QUERY: &[&[Parameter]] = &[&[
+    Parameter::new("deleteMetadata", Kind::Boolean, "Also delete the group's stored start position; default true"),
+    Parameter::new(
+        "ifUnused",
+        Kind::Boolean,
+        "Refuse if the group holds a lease or has recently popped; default false",
+    ),
+    Parameter::new("dryRun", Kind::Boolean, "Only check whether the deletion would be refused"),
+]];
+const IN_USE: ResponseSpec = ResponseSpec::new("409", "With `ifUnused`, the group is in use");
+const NO_GROUP: &str = "Consumer group not found on this queue";

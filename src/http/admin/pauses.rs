@@ -49,6 +49,9 @@ models! {
         paused: bool,
         /// When the pause ends, which can be later than requested. Null if there is none, or if only a resume ends it.
         paused_until: Option<Time>,
+        /// Present if the queue had no such partition, so that the pause has created it. Its name may be mistyped.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        new_partition: Option<bool>,
     }
 }
 
@@ -87,12 +90,13 @@ async fn switch(state: &AppState, caller: Caller, names: &Names, switch: Partiti
     Ok(match admin.switch_partition(group, caller.queue(queue), partition, switch).await? {
         Switched::NoGroup => envelope(StatusCode::NOT_FOUND, "Consumer group not found on this queue"),
         Switched::NoPartition => envelope(StatusCode::NOT_FOUND, "Partition not found"),
-        Switched::Done(pause) => reply(&PartitionPause {
+        done @ (Switched::Done(pause) | Switched::Created(pause)) => reply(&PartitionPause {
             queue,
             consumer_group: group,
             partition,
             paused: pause.is_paused,
             paused_until: pause.pause_ends_at.map(Time::millis),
+            new_partition: matches!(done, Switched::Created(_)).then_some(true),
         }),
     })
 }

@@ -1,16 +1,19 @@
 //! Handlers that delete a queue or a consumer group. Unless the request confirms the deletion with `sure=1`, they only
-//! show what would be lost.
+//! show what would be lost. A group that is in use also needs `force=1`.
 
+use axum::http::StatusCode;
 use maud::{Html, html};
 
 use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
 use super::frame::{PageResult, Tab, Visitor};
+use super::group::group_not_found;
 use super::page::Page;
 use super::problems::group_name;
 use super::queue::{queue_not_found, queue_page};
 use super::queues::queues_page;
 use super::text::{State as Health, count, counted, curl, escaped, link};
+use crate::broker::admin::group_use::Reports;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::extract::Query;
@@ -33,7 +36,7 @@ impl Deletion<'_> {
                 Tab::Groups,
                 format!("“{}” from queue “{}”", group_name(group), self.queue),
                 link("group", &[("queue", self.queue), ("name", group)]),
-                format!("api/v1/consumer-groups/{}/queues/{queue}", escaped(group)),
+                format!("api/v1/consumer-groups/{}/queues/{queue}?ifUnused=true", escaped(group)),
             ),
             None => (
                 Tab::Queues,
@@ -92,14 +95,17 @@ pub async fn delete_queue(state: AppState, visitor: Visitor, body: CommandBody) 
 pub async fn delete_group(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let (form, broker, caller) = (submitted(&body)?, state.broker()?, visitor.caller);
     let (queue, group) = (required(&form, "queue")?, required(&form, "name")?);
-    if !broker.console().group_names(caller.queue(queue)).await?.iter().any(|name| name == group) {
-        let notice = outcome(
-            Health::Warn,
-            &html! { "Nothing was deleted. This queue has no consumer group " (group_name(group)) "." },
-        );
-        return queue_page(&state, &visitor, queue, &Query::default(), notice).await.map(nothing_done);
+    if !broker.group_admin().exists(group, caller.queue(queue)).await? {
+        return group_not_found(&state, &visitor, queue, group).await;
     }
-    if form.text("sure") == Some("1") {
+    let is_sure = form.text("sure") == Some("1");
+    let in_use = if is_sure && form.text("force") == Some("1") {
+        None
+    } else {
+        let reports = if is_sure { Reports::Next } else { Reports::Latest };
+        broker.group_admin().find_use(caller.tenant, group, Some(queue), reports).await?
+    };
+    if is_sure && in_use.is_none() {
         broker.group_admin().delete(caller.tenant, group, Some(queue), true).await?;
         broker.console().forget();
         let notice =
@@ -114,9 +120,17 @@ pub async fn delete_group(state: AppState, visitor: Visitor, body: CommandBody) 
             li { "The group loses its position on " b { (counted(cursors, "partition")) } ". This cannot be undone." }
             @if lag > 0 { li { "It has " b { (counted(lag, "pending message")) } ", which it may then never receive." } }
             @if leases > 0 { li { "It holds " b { (counted(leases, "active lease")) } ". Acks for those messages will be rejected." } }
-            li { "If one of its consumers is still running, the next pop creates the group again. Depending on the subscriptionMode parameter of that request, the new group either skips the stored messages or receives all of them again." }
             li { "The queue keeps its messages, dead letters and other groups. If the queue is set to delete consumed messages, it can then delete messages that only the other groups have consumed." }
         }
+        @if let Some(why) = &in_use {
+            p { span.state.bad { @if is_sure { "Nothing was deleted. " } "The group is in use: " (why.to_string()) "." } }
+            p { "Stop its consumers first. Otherwise their next pop creates the group again, and they either repeat or skip the stored messages." }
+            p { label { input type="checkbox" name="force" value="1" required; " Delete the group although it is in use" } }
+        }
     };
-    Deletion { queue, group: Some(group) }.ask(&state, &visitor, consequences).await
+    let mut response = Deletion { queue, group: Some(group) }.ask(&state, &visitor, consequences).await?;
+    if is_sure {
+        *response.status_mut() = StatusCode::CONFLICT;
+    }
+    Ok(response)
 }

@@ -17,7 +17,7 @@ use super::text::{
     LAG_MEANING, State as Health, count, counted, curl, duration, escaped, known, link, moment, search_box, time,
 };
 use super::trends::Trend;
-use crate::broker::admin::groups::{PartitionSwitch, SeekTo, Switched};
+use crate::broker::admin::groups::{PartitionSwitch, SeekTo, Switched, Unread};
 use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
@@ -62,6 +62,8 @@ struct Selection {
     at: String,
     zone: i64,
     offset: Option<i64>,
+    /// Whether the user has asked to skip the unread messages before the position.
+    skips: bool,
     /// Where the lists of retrying, running and waiting jobs start.
     retrying: Option<String>,
     running: Option<String>,
@@ -83,6 +85,7 @@ impl Selection {
             running: query.text("running").map(str::to_owned),
             waiting: query.text("waiting").map(str::to_owned),
             offset: query.integer("offset").unwrap_or_default().filter(|offset| *offset >= 0),
+            skips: query.boolean("skip")?.unwrap_or(false),
             zone: query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440),
         };
         if selection.queue.is_empty() || selection.group.is_empty() {
@@ -107,6 +110,10 @@ impl Selection {
             "offset" => self.offset.map(|offset| SeekTo::Offset(offset.into())),
             _ => None,
         }
+    }
+
+    fn unread(&self, to: SeekTo) -> Unread {
+        if self.skips || to == SeekTo::End { Unread::Skip } else { Unread::Keep }
     }
 
     fn partition(&self) -> Option<&str> {
@@ -140,18 +147,25 @@ pub async fn seek(state: AppState, visitor: Visitor, body: CommandBody) -> PageR
     };
     let broker = state.broker()?;
     let queue = visitor.caller.queue(&selection.queue);
-    let moved = broker.group_admin().seek(&selection.group, queue, selection.partition(), to).await?;
+    if !broker.group_admin().exists(&selection.group, queue).await? {
+        return group_not_found(&state, &visitor, &selection.queue, &selection.group).await;
+    }
+    let moved =
+        broker.group_admin().seek(&selection.group, queue, selection.partition(), to, selection.unread(to)).await?;
     broker.console().forget();
     let notice = html! {
         p.note.outcome #outcome role="status" {
             @match moved {
-                Some(partitions) => span.state.ok { "Moved the consumer group to " (goal(to)) " on " (counted(partitions, "partition")) "." },
+                Some(sought) => span.state.ok {
+                    "Moved the consumer group to " (goal(to)) " on " (counted(sought.partitions, "partition")) ". "
+                    @if sought.skipped > 0 { "Skipped " (counted(sought.skipped, "unread message")) "." } @else { "No unread message was skipped." }
+                },
                 None => span.state.bad { "The consumer group was not moved, because the partition does not exist." },
             }
         }
     };
     // Reset the seek form, so that the page does not offer to repeat the seek that just ran.
-    page(&state, &visitor, &Selection { goal: String::new(), ..selection }, notice).await
+    page(&state, &visitor, &Selection { goal: String::new(), skips: false, ..selection }, notice).await
 }
 
 pub async fn switch(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
@@ -183,6 +197,10 @@ pub async fn switch_partition(state: AppState, visitor: Visitor, body: CommandBo
     let (broker, queue) = (state.broker()?, visitor.caller.queue(&selection.queue));
     let notice = match broker.group_admin().switch_partition(&selection.group, queue, partition, switch).await? {
         Switched::Done(_) => outcome(Health::Ok, &html! { "Partition " (partition) (done) }),
+        Switched::Created(_) => outcome(
+            Health::Warn,
+            &html! { "Partition " (partition) (done) " The partition is new: the queue has no messages for it yet. If you expected some, check its name." },
+        ),
         Switched::NoGroup => {
             outcome(Health::Bad, &html! { "Nothing was changed, because this queue has no such consumer group." })
         }
@@ -210,12 +228,20 @@ fn goal(to: SeekTo) -> Html {
     }
 }
 
+pub async fn group_not_found(state: &AppState, visitor: &Visitor, queue: &str, group: &str) -> PageResult {
+    not_found(state, visitor, Tab::Groups, &format!("Consumer group {} not found on queue {queue}", group_name(group)))
+        .await
+}
+
 async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Html) -> PageResult {
     let (broker, caller) = (state.broker()?, visitor.caller);
     let (name, group) = (selection.queue.as_str(), selection.group.as_str());
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
         return not_found(state, visitor, Tab::Groups, &format!("Queue {name} not found")).await;
     };
+    if !broker.group_admin().exists(group, caller.queue(name)).await? {
+        return group_not_found(state, visitor, name, group).await;
+    }
     let groups = broker.console().groups(caller.tenant).await?;
     let totals = groups.iter().flat_map(|all| all.of(name)).find(|one| one.group == group);
     let (health, status_text) = totals
@@ -319,6 +345,7 @@ fn seek_form(selection: &Selection) -> Html {
                 }
             }
             label { "Limit to partition " input type="text" name="partition" value=(selection.partition) placeholder="All partitions" aria-label="Limit to partition"; }
+            label { input type="checkbox" name="skip" value="true" checked[selection.skips]; " Also skip the unread messages before this position" }
         }
         noscript { button { "Preview the seek" } }
     }
@@ -338,14 +365,20 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Pag
     else {
         return Ok(html! { p.dim data-soon { "Counting the messages that this seek affects…" } });
     };
-    let Some(SeekPreview { partitions, again, skipped, leases, is_cut }) = found else {
+    let only_rewinds = selection.unread(to) == Unread::Keep;
+    let Some(SeekPreview { partitions, again, skipped, unread, leases, is_cut, .. }) =
+        found.map(|found| found.with(selection.unread(to)))
+    else {
         return Ok(html! { p { span.state.bad { "This queue has no partition with that name." } } });
     };
-    let (field, value, body) = match to {
+    let (field, value, mut body) = match to {
         SeekTo::End => ("toEnd", "true".to_owned(), json!({"toEnd": true})),
         SeekTo::Timestamp(at) => ("timestamp", instant(at), json!({"timestamp": instant(at)})),
         SeekTo::Offset(offset) => ("toOffset", offset.to_string(), json!({"offset": offset.0})),
     };
+    if only_rewinds {
+        body["rewindOnly"] = true.into();
+    }
     let (group, queue) = (escaped(&selection.group), escaped(&selection.queue));
     let path = match selection.partition() {
         Some(partition) => {
@@ -358,7 +391,8 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Pag
             li { "The consumer group will move to " (goal(to)) " on " @if is_cut { "more than " } (counted(partitions, "partition")) "." }
             @if again > 0 { li { b { (counted(again, "message")) } " will be delivered again." } }
             @if skipped > 0 { li { b { (counted(skipped, "message")) } " that the group has not acknowledged will be skipped." } }
-            @if again == 0 && skipped == 0 { li { "The group is already at this position, so no messages will be redelivered or skipped." } }
+            @if unread > 0 { li { "The group keeps " (counted(unread, "unread message")) " before this position, because this seek only moves backwards." } }
+            @if again == 0 && skipped == 0 && unread == 0 { li { "The group is already at this position, so no messages will be redelivered or skipped." } }
             @if leases > 0 { li { (counted(leases, "active lease")) " will be released. Acks for messages that are still being processed will be rejected." } }
             li { "Other consumer groups are not affected." }
         }
@@ -367,6 +401,7 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Pag
                 @for (key, text) in [("queue", &selection.queue), ("name", &selection.group), ("partition", &selection.partition), ("text", &selection.text), ("range", &selection.range)] {
                     input type="hidden" name=(key) value=(text) form="planned";
                 }
+                @if selection.skips { input type="hidden" name="skip" value="true" form="planned"; }
                 button.go form="planned" formmethod="post" formaction="seek" name=(field) value=(value) {
                     "Seek" @if again > 0 { " and redeliver " (counted(again, "message")) } @else if skipped > 0 { " and skip " (counted(skipped, "message")) }
                 }

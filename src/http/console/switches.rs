@@ -80,11 +80,26 @@ pub fn of_group(queue: &str, group: &str, is_paused: bool, visitor: &Visitor) ->
     }
 }
 
-/// Renders the hidden form that the buttons of [`of_partition`] submit. `text` is the filter of their table.
+/// Renders the hidden form that the buttons of [`of_partition`] submit, and a form for partitions that have no row yet.
+/// `text` is the filter of their table.
 pub fn of_partitions(queue: &str, group: &str, text: &str) -> Html {
-    html! {
-        form #pauses hidden method="post" action="switch-partition" {
+    let fields = || {
+        html! {
             @for (key, value) in [("queue", queue), ("name", group), ("text", text)] { input type="hidden" name=(key) value=(value); }
+        }
+    };
+    html! {
+        form #pauses hidden method="post" action="switch-partition" { (fields()) }
+        div.switches {
+            details #pause-by-name {
+                summary { "Pause a partition by its name" }
+                p { "A partition can be paused before its first message. Other partitions and groups are not affected." }
+                form.acts method="post" action="switch-partition" {
+                    (fields())
+                    input type="text" name="pause" required placeholder="Partition" aria-label="Partition to pause";
+                    button.go { "Pause partition" }
+                }
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! SQL for administrative changes: moving cursors, bulk dead-letter jobs, on/off settings and the audit trail.
 
 pub mod audit;
+pub mod group_use;
 pub mod job_scans;
 pub mod jobs;
 pub mod letter_jobs;

@@ -7,6 +7,7 @@ use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
 use crate::store::catalog::groups::SeedWait;
 use crate::store::catalog::pauses::{Pause, pause_columns};
 use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, newest};
 
 const DURING: &str = "pausing a partition";
@@ -24,6 +25,8 @@ pub struct PauseTarget {
     queue_id: Option<i32>,
     group_id: Option<i32>,
     partition_id: Option<i64>,
+    /// Whether the queue has `groupExpirySeconds`.
+    pub expires_groups: bool,
 }
 
 impl PauseTarget {
@@ -38,11 +41,11 @@ impl PauseTarget {
 }
 
 const TARGET: &str = concat!(
-    "SELECT q.id AS queue_id, p.id AS partition_id, CASE WHEN g.mode IS NOT NULL \
+    "SELECT q.id AS queue_id, p.id AS partition_id, (q.group_expiry_seconds > 0) IS TRUE AS expires_groups, CASE WHEN g.mode IS NOT NULL \
          OR (SELECT true FROM queen.log_consumers WHERE partition_id = p.id AND",
     newest!("group_id", "g.id"),
     ") THEN g.id END AS group_id FROM (SELECT) one \
-     LEFT JOIN LATERAL (SELECT id FROM queen.queues WHERE tenant = $1 AND name = $2 OFFSET 0) q ON true \
+     LEFT JOIN LATERAL (SELECT id, group_expiry_seconds FROM queen.queues WHERE tenant = $1 AND name = $2 OFFSET 0) q ON true \
      LEFT JOIN LATERAL (SELECT id, mode FROM queen.consumer_groups WHERE queue_id = q.id AND name = $3 OFFSET 0) g ON true \
      LEFT JOIN LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id AND name = $4 LIMIT 1) p ON true"
 );
@@ -61,6 +64,17 @@ impl Store {
     pub async fn pause_target(&self, queue: QueueName<&str>, group: &str, partition: &str) -> StoreResult<PauseTarget> {
         let query = sqlx::query_as(TARGET).bind(queue.tenant.0).bind(queue.name).bind(group).bind(partition);
         query.fetch_one(&self.pool).timed(DURING).await
+    }
+
+    /// Creates a partition without messages, so that it can hold a pause. Returns `None` if the queue was deleted. The
+    /// partition is listed as empty, so retention removes it if it is still unused after the pause.
+    pub async fn create_empty_partition(&self, queue: QueueId, name: &str) -> StoreResult<Option<PartitionId>> {
+        self.create_partitions(&[PartitionKey { queue, name: name.to_owned() }]).await?;
+        let Some(partition) = self.find_partition(queue, name).await? else { return Ok(None) };
+        let sql =
+            "INSERT INTO queen.empty_partitions (partition_id, look_at) VALUES ($1, now()) ON CONFLICT DO NOTHING";
+        sqlx::query(sql).bind(partition.0).execute(&self.pool).timed(DURING).await?;
+        Ok(Some(partition))
     }
 
     /// Durably changes the pause, and returns the result. Returns `None` if a pause finds the group or the partition deleted.

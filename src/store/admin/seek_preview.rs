@@ -2,7 +2,7 @@
 
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-use crate::store::admin::seeks::{SeekTo, first_page, page_after, seek_targets};
+use crate::store::admin::seeks::{SeekTo, Unread, first_page, page_after, seek_targets};
 use crate::store::catalog::positions::{position_of, unfinished};
 use crate::store::error::{StoreResult, Timed};
 
@@ -16,9 +16,23 @@ pub struct SeekPreview {
     pub skipped: i64,
     /// Live leases that the seek would release.
     pub leases: i64,
+    /// Those of them that a seek would also release if it only rewinds.
+    rewound_leases: i64,
+    /// Uncompleted messages before the target that a seek keeps if it only rewinds.
+    pub unread: i64,
     /// Whether the queue may have more partitions than were examined.
     #[sqlx(default)]
     pub is_cut: bool,
+}
+
+impl SeekPreview {
+    /// Narrows the preview, which is computed for a seek that skips, to the given kind of seek.
+    pub fn with(self, unread: Unread) -> SeekPreview {
+        match unread {
+            Unread::Skip => SeekPreview { unread: 0, ..self },
+            Unread::Keep => SeekPreview { skipped: 0, leases: self.rewound_leases, ..self },
+        }
+    }
 }
 
 const PREVIEW: &str = concat!(
@@ -28,7 +42,11 @@ const PREVIEW: &str = concat!(
     " SELECT count(*) AS partitions, coalesce(sum(greatest(w.done - n.committed, 0) - d.later), 0)::bigint AS again, \
         coalesce(sum(greatest(n.committed - w.done, 0) + d.earlier), 0)::bigint AS skipped, \
         count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
-          + coalesce(sum(c.message_leases), 0)::bigint AS leases \
+          + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
+        coalesce(sum(greatest(n.committed - w.done, 0) + d.earlier) FILTER (WHERE c.committed IS NOT NULL), 0)::bigint AS unread, \
+        count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() AND n.committed <= w.done) \
+          + coalesce(sum((SELECT count(DISTINCT lease_id) FROM queen.deliveries WHERE c.message_leases > 0 AND partition_id = c.partition_id \
+            AND group_id = c.group_id AND log_offset > n.committed AND due_at > statement_timestamp())), 0)::bigint AS rewound_leases \
       FROM places n CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = n.id LIMIT 1) p \
       LEFT JOIN LATERAL ",
     position_of!("$2"),
@@ -68,6 +86,8 @@ impl Store {
             sums.again += step.again;
             sums.skipped += step.skipped;
             sums.leases += step.leases;
+            sums.rewound_leases += step.rewound_leases;
+            sums.unread += step.unread;
             if last.is_none() {
                 break;
             }

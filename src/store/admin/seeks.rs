@@ -1,7 +1,7 @@
 //! Seeks, which move a consumer group to a new position. Only they may move a cursor backwards (invariant I1).
 //!
 //! A seek moves up to 1,000 cursors per transaction, and each of those transactions locks the group's row. If two seeks
-//! of a group run concurrently, the one that starts later determines the final position.
+//! of a group run concurrently, the one that starts later takes over the cursors that it covers.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -12,6 +12,7 @@ use sqlx::Executor;
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
 use crate::store::catalog::columns::consumed;
 use crate::store::catalog::new_rows::insert_cursors;
+use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::unordered::changes::delete_abandoned;
 use crate::store::{Store, StoreError, Transaction, newest};
@@ -39,6 +40,14 @@ impl SeekTo {
     }
 }
 
+/// What a seek does with unfinished messages before its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unread {
+    Skip,
+    /// The seek only rewinds. These messages keep their leases, delays and retry counts.
+    Keep,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeekResult {
     pub queue: QueueId,
@@ -46,6 +55,8 @@ pub struct SeekResult {
     pub group: GroupId,
     /// The number of partitions that the seek covered, including those whose cursor was already at the target.
     pub partitions: i64,
+    /// The number of unfinished messages that the group will no longer receive.
+    pub skipped: i64,
     /// The partition's id, if the seek named a single partition.
     pub partition: Option<PartitionId>,
 }
@@ -62,7 +73,7 @@ const STEP_PARTITIONS: i64 = 1_000;
 macro_rules! seek_targets {
     () => {
         "places AS ( \
-           SELECT l.id, CASE \
+           SELECT l.*, CASE \
              WHEN $4::bigint IS NOT NULL THEN least(greatest($4, l.log_start) - 1, l.last_offset) \
              WHEN $3::timestamptz IS NULL OR l.last_write_at < $3 THEN l.last_offset \
              WHEN (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = l.id \
@@ -93,32 +104,52 @@ pub(super) use seek_targets;
 /// - A seek of the whole queue skips cursors that hold `$5`, because a newer seek has moved them. It also skips cursors
 ///   that are already at the target and have no lease or retry state.
 ///
-/// Returns the number of partitions, and whether another transaction created one of the cursors concurrently. The
-/// statement cannot see such a cursor, so the caller must then run the statement again.
+/// `$7` is true for a seek that only rewinds. It leaves a cursor alone that has not reached the target. If an unordered
+/// partition has unfinished messages before the target, it lowers only `handed_out`, so that they keep their deliveries.
+/// These decisions need no lock: a concurrent pop or ack only moves a cursor forwards, and counts as later than the seek.
+///
+/// Returns the number of partitions, the number of skipped messages, and whether another transaction created one of the
+/// cursors concurrently. The statement cannot see such a cursor, so the caller must then run the statement again.
 const SEEK: &str = concat!(
     "WITH RECURSIVE lanes AS MATERIALIZED ( \
        SELECT p.id, p.log_start, p.last_offset, p.last_write_at FROM queen.log_partitions p \
-       WHERE p.id = ANY ($1) ORDER BY p.id FOR KEY SHARE), ",
+       WHERE p.id = ANY ($1) ORDER BY p.id FOR KEY SHARE), \
+     reader AS MATERIALIZED (SELECT * FROM queen.consumer_groups WHERE id = $2), ",
     seek_targets!(),
-    ", targets AS MATERIALIZED ( \
-       SELECT t.*, $2::int AS group_id, CASE WHEN $6::boolean THEN $5::int END AS sought_after, \
-         (SELECT 1 FROM queen.log_consumers WHERE partition_id = t.id AND",
+    ", compared AS MATERIALIZED ( \
+       SELECT p.id, p.committed, $2::int AS group_id, CASE WHEN $6::boolean THEN $5::int END AS sought_after, \
+         c.committed IS NULL AS is_missing, c.committed IS NOT NULL OR g.mode IS NOT NULL AS has_position, \
+         greatest(c.committed, c.handed_out, p.log_start - 1, CASE WHEN c.committed IS NULL AND g.mode IS NOT NULL THEN ",
+    start_of!(),
+    " END) AS reached, \
+         (SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = p.id AND group_id = g.id \
+           AND log_offset > greatest(c.committed, p.log_start - 1) AND log_offset <= p.committed) AS unfinished_before \
+       FROM (SELECT * FROM places OFFSET 0) p CROSS JOIN reader g \
+       LEFT JOIN LATERAL (SELECT committed, handed_out, sought_after FROM queen.log_consumers WHERE partition_id = p.id AND",
     newest!("group_id", "$2"),
-    ") IS NULL AS is_missing FROM places t ORDER BY t.id), \
+    ") c ON true WHERE $6 OR c.sought_after IS DISTINCT FROM $5), \
+     targets AS MATERIALIZED (SELECT *, $7::boolean AND unfinished_before > 0 AS keeps_deliveries FROM compared \
+       WHERE NOT $7 OR NOT has_position OR committed < reached OR committed = reached AND unfinished_before = 0 ORDER BY id), \
      missing AS MATERIALIZED (SELECT * FROM targets WHERE is_missing), \
      created AS (",
     insert_cursors!("missing", "committed, sought_after", "committed, sought_after"),
-    "RETURNING 1), \
-     moved AS (UPDATE queen.log_consumers c SET committed = t.committed, sought_after = t.sought_after, total_consumed = ",
+    "RETURNING partition_id), \
+     moved AS (UPDATE queen.log_consumers c SET sought_after = t.sought_after, total_consumed = ",
     consumed!(),
-    ", batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, \
-         worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, \
-         handed_out = NULL, handed_at = NULL, next_due = NULL, last_error = NULL \
+    ", committed = CASE WHEN t.keeps_deliveries THEN least(c.committed, t.committed) ELSE t.committed END, \
+         handed_out = CASE WHEN t.keeps_deliveries THEN t.committed END, handed_at = CASE WHEN t.keeps_deliveries THEN c.handed_at END, \
+         next_due = CASE WHEN t.keeps_deliveries THEN c.next_due END, \
+         running = CASE WHEN t.keeps_deliveries THEN (SELECT array_agg(slot) FROM unnest(c.running) slot WHERE slot <= t.committed) END, \
+         batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, worker_id = NULL, \
+         lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, last_error = NULL \
        FROM targets t WHERE NOT t.is_missing AND c.partition_id = ANY (ARRAY[t.id]) AND c.group_id = t.group_id \
          AND ($6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
            (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) \
            OR num_nonnulls(c.handed_out, c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends, c.last_error) > 0)))) \
-     SELECT count(*), (SELECT count(*) FROM created) < (SELECT count(*) FROM missing) FROM lanes"
+     SELECT count(*), \
+       (SELECT coalesce(sum(greatest(committed - reached, 0) + unfinished_before), 0)::bigint FROM targets \
+        WHERE NOT $7 AND (NOT is_missing OR id IN (SELECT partition_id FROM created))), \
+       (SELECT count(*) FROM created) < (SELECT count(*) FROM missing) FROM lanes"
 );
 
 impl Store {
@@ -136,19 +167,20 @@ impl Store {
         partition: Option<&str>,
         group: &str,
         to: SeekTo,
+        unread: Unread,
     ) -> StoreResult<Option<SeekResult>> {
         let mut tx = self.pool.begin().timed("seek").await?;
         let Some(queue) = lock_queue(&mut tx, queue).await? else { return Ok(None) };
         let (page, mut last) = first_page(&mut tx, queue, partition).await?;
         let Some(&first) = page.first() else { return Ok(None) };
         let (group, seeks) = lock_or_create_group(&mut tx, queue, group, partition.is_none()).await?;
-        let (mut partitions, mut steps) = (0, VecDeque::from([page]));
+        let (mut partitions, mut skipped, mut steps) = (0, 0, VecDeque::from([page]));
         // `held` lists the partitions whose cursor is locked by another transaction. They are retried after all others,
         // until the statement timeout has passed.
         let (mut held, mut held_since) = (VecDeque::<Vec<i64>>::new(), None::<Instant>);
         while let Some(step) = steps.pop_front().or_else(|| held.pop_front()) {
-            match move_cursors(&mut tx, group, &step, to, seeks, partition.is_some()).await? {
-                Step::Moved(moved) => partitions += moved,
+            match move_cursors(&mut tx, group, &step, (to, unread), seeks, partition.is_some()).await? {
+                Step::Moved { covered, passed } => (partitions, skipped) = (partitions + covered, skipped + passed),
                 Step::Locked(_) if step.len() > 1 => {
                     steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec))
                 }
@@ -179,18 +211,18 @@ impl Store {
             if !is_latest(&mut tx, group, seeks).await? {
                 // A newer seek will move the remaining cursors. Count the cursors that were locked as moved.
                 partitions += held.len() as i64;
-                return Ok(Some(SeekResult { queue, group, partitions, partition: None }));
+                return Ok(Some(SeekResult { queue, group, partitions, skipped, partition: None }));
             }
         }
         let partition = partition.map(|_| PartitionId(first));
-        Ok((partitions > 0).then_some(SeekResult { queue, group, partitions, partition }))
+        Ok((partitions > 0).then_some(SeekResult { queue, group, partitions, skipped, partition }))
     }
 }
 
 /// The outcome of moving one batch of cursors during a seek.
 enum Step {
-    /// The cursors were moved in this many partitions.
-    Moved(i64),
+    /// The seek is complete in `covered` partitions, where it has skipped `passed` messages.
+    Moved { covered: i64, passed: i64 },
     /// Another transaction has locked one of the cursors. The batch was rolled back, and its locks were released.
     Locked(StoreError),
 }
@@ -201,23 +233,25 @@ async fn move_cursors(
     tx: &mut Transaction,
     group: GroupId,
     partitions: &[i64],
-    to: SeekTo,
+    (to, unread): (SeekTo, Unread),
     seeks: i32,
     is_alone: bool,
 ) -> StoreResult<Step> {
     let begin = "SAVEPOINT step; SET LOCAL lock_timeout = '100ms'";
     (&mut **tx).execute(begin).timed("seek").await?;
     let (at, offset) = to.parameters();
+    let mut passed = 0;
     // Repeats if a cursor was created concurrently. The loop ends, because no cursor can be deleted meanwhile.
     loop {
-        let moving = sqlx::query_as::<_, (i64, bool)>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
-        let mut moved = moving.bind(seeks).bind(is_alone).fetch_one(&mut **tx).timed("seek").await;
+        let moving = sqlx::query_as::<_, (i64, i64, bool)>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
+        let moving = moving.bind(seeks).bind(is_alone).bind(unread == Unread::Keep);
+        let mut moved = moving.fetch_one(&mut **tx).timed("seek").await;
         if moved.is_ok() {
             moved = delete_abandoned(tx, group, partitions).await.and(moved);
         }
         match moved {
-            Ok((_, true)) => {}
-            Ok((moved, false)) => return Ok(Step::Moved(moved)),
+            Ok((_, skipped, true)) => passed += skipped,
+            Ok((covered, skipped, false)) => return Ok(Step::Moved { covered, passed: passed + skipped }),
             Err(error) if error.is_lock_timeout() => {
                 (&mut **tx).execute("ROLLBACK TO step; RELEASE step").timed("seek").await?;
                 return Ok(Step::Locked(error));

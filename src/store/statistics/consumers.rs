@@ -39,20 +39,21 @@ pub(in crate::store) use live_counts;
 
 impl Store {
     /// Replaces this broker's report, and deletes those of brokers that no longer exist.
-    pub async fn report_consumers(&self, broker: Uuid, report: &ConsumerReport) -> StoreResult<()> {
+    pub async fn report_consumers(&self, broker: Uuid, report: &ConsumerReport, pop_keys: &[i64]) -> StoreResult<()> {
         let groups: Vec<i32> = report.keys().map(|group| group.0).collect();
         let (waiting, late): (Vec<i64>, Vec<i64>) =
             report.values().map(|counts| (counts.waiting, counts.late_acks)).unzip();
         sqlx::query(
             "WITH gone AS (DELETE FROM queen.consumer_reports \
                WHERE broker_id <> $1 AND broker_id <> ALL (ARRAY (SELECT id FROM queen.brokers))) \
-             INSERT INTO queen.consumer_reports (broker_id, group_ids, waiting, late_acks) VALUES ($1, $2, $3, $4) \
-             ON CONFLICT (broker_id) DO UPDATE SET group_ids = $2, waiting = $3, late_acks = $4",
+             INSERT INTO queen.consumer_reports (broker_id, group_ids, waiting, late_acks, pop_keys) VALUES ($1, $2, $3, $4, $5) \
+             ON CONFLICT (broker_id) DO UPDATE SET group_ids = $2, waiting = $3, late_acks = $4, pop_keys = $5",
         )
         .bind(broker)
         .bind(groups)
         .bind(waiting)
         .bind(late)
+        .bind(pop_keys)
         .execute(&self.claims)
         .timed("heartbeat")
         .await?;

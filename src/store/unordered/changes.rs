@@ -197,16 +197,16 @@ impl Store {
     }
 }
 
-/// Deletes a group's deliveries in those of `partitions` whose cursor a seek has reset or a removal has deleted. Call
-/// this in the same transaction. It is a separate statement, so that it sees the rows of a pop that had the cursor locked.
+/// Deletes a group's deliveries in `partitions` that lie beyond its cursor, after a seek has moved that or a removal has deleted it.
+/// Call this in the same transaction. It is a separate statement, so that it sees the rows of a pop that had the cursor locked.
 pub(in crate::store) async fn delete_abandoned(
     tx: &mut Connection,
     group: GroupId,
     partitions: &[i64],
 ) -> StoreResult<()> {
     let sql = "DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT d.ctid FROM unnest($1::bigint[]) AS u (id), \
-         LATERAL (SELECT ctid FROM queen.deliveries WHERE partition_id = u.id AND group_id = $2 AND (SELECT handed_out \
-           FROM queen.log_consumers WHERE partition_id = u.id AND group_id BETWEEN $2 AND $2 ORDER BY group_id DESC LIMIT 1) IS NULL \
+         LATERAL (SELECT ctid FROM queen.deliveries WHERE partition_id = u.id AND group_id = $2 AND log_offset > coalesce((SELECT handed_out \
+           FROM queen.log_consumers WHERE partition_id = u.id AND group_id BETWEEN $2 AND $2 ORDER BY group_id DESC LIMIT 1), -1) \
            OFFSET 0) d))";
     sqlx::query(sql).bind(partitions).bind(group.0).execute(tx).timed(DURING).await.map(drop)
 }

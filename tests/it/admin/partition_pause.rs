@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Client, PATIENCE, Pop, Reply, TestBroker, eventually};
+use crate::harness::{Client, PATIENCE, Pop, Reply, Road, TestBroker, eventually};
 use crate::sqs::client::{Protocol, Sqs, bodies};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -161,10 +161,11 @@ async fn a_request_that_is_unclear_changes_nothing() {
     }
     for act in ["pause", "resume"] {
         switch(&broker, ann, act, json!({ "dryRun": true })).await.expect_refusal(&["dryRun"]);
-        for names in [("none", "q", "ann"), ("g", "none", "ann"), ("g", "q", "none")] {
+        for names in [("none", "q", "ann"), ("g", "none", "ann")] {
             switch(&broker, names, act, json!({})).await.expect(404);
         }
     }
+    switch(&broker, ("g", "q", "none"), "resume", json!({})).await.expect(404);
     broker.push_ids("q", "ann", ["next"]).await;
     assert_eq!(broker.pop(&waiting(any("q"))).await.ids(), ["next"]);
 }
@@ -196,4 +197,41 @@ async fn a_paused_backlog_is_named_instead_of_lagging() {
             "group_lagging critical, group_paused warning"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_is_paused_before_its_first_message() {
+    let broker = TestBroker::start().await;
+    for (queue, is_ordered) in [("ordered", true), ("jobs", false)] {
+        broker.configure(queue, json!({ "ordered": is_ordered })).await;
+        broker.pop(&Pop::queue(queue).group("g")).await;
+        let of_other_group = waiting(Pop::partition(queue, "ann").group("other").all());
+        let (first, ()) = tokio::join!(broker.pop(&of_other_group), async {
+            assert_eq!(pause(&broker, queue, json!({})).await["newPartition"], true);
+            assert_eq!(pause(&broker, queue, json!({})).await.get("newPartition"), None);
+            broker.push_ids(queue, "ann", ["held"]).await;
+        });
+        assert_eq!(first.ids(), ["held"]);
+        broker.push_ids(queue, "bob", ["free"]).await;
+        assert_eq!(broker.pop(&waiting(any(queue).partitions(9).batch(9))).await.ids(), ["free"]);
+        resume(&broker, queue).await;
+        assert_eq!(broker.pop(&waiting(any(queue))).await.ids(), ["held"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_without_messages_stays_as_long_as_its_pause() {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    broker.pop(&any("q")).await;
+    pause(&broker, "q", json!({})).await;
+    for act in ["pause", "resume"] {
+        switch(&broker, ("g", "q", "mistyped"), act, json!({})).await.expect(200);
+    }
+    eventually(PATIENCE, async || {
+        broker.db.grow_old(None).await;
+        broker.db.log_bounds("q", "mistyped").await.is_none()
+    })
+    .await;
+    broker.push_ids("q", "ann", ["held"]).await;
+    assert!(broker.pop(&Pop::partition("q", "ann").group("g")).await.is_empty());
 }

@@ -71,7 +71,9 @@ async fn a_partition_is_paused_and_resumed_from_its_group() {
                 .text,
         )
     };
-    assert!(switch("pause", "amm").await.contains("no such partition"));
+    assert!(switch("resume", "amm").await.contains("no such partition"));
+    assert!(switch("pause", "amm").await.contains("The partition is new"));
+    switch("resume", "amm").await;
     assert!(switch("pause", "ann").await.contains("Partition ann is paused"));
     // The partition is listed although it has no backlog.
     shows(&broker, "group?queue=q&name=g", &["The group is paused in 1 partition", "ann Paused"]).await;

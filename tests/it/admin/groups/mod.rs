@@ -2,9 +2,11 @@
 
 mod brokers;
 mod delete;
+mod in_use;
 mod leases;
 mod listings;
 mod many_partitions;
+mod rewind;
 mod seek;
 mod subscription;
 mod unmet;

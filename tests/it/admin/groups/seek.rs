@@ -10,26 +10,27 @@ async fn the_answers_are_those_of_the_table() {
     let broker = TestBroker::start().await;
     broker.push_ids("a queue", "p/1", ["m0"]).await;
     broker.push_ids("a queue", "p2", ["m1"]).await;
-    let answer = |to_end: bool, target: Value| {
+    let answer = |to_end: bool, target: Value, skipped: i64| {
         json!({"success": true, "consumerGroup": "a group", "queueName": "a queue", "seekToEnd": to_end,
-               "targetTimestamp": target, "partitionsUpdated": 2})
+               "targetTimestamp": target, "partitionsUpdated": 2, "skipped": skipped})
     };
-    for (body, to_end, target) in [
-        (json!({ "toEnd": true }), true, Value::Null),
-        (json!({ "timestamp": "2026-07-30T12:42:44+02:00" }), false, json!("2026-07-30T10:42:44.000Z")),
-        (json!({ "timestamp": "2026-07-30 10:42:44.1239" }), false, json!("2026-07-30T10:42:44.123Z")),
-        (json!({ "timestamp": "Jul 30 2026 10:42" }), false, json!("2026-07-30T10:42:00.000Z")),
-        (json!({ "toEnd": true, "timestamp": "1970-01-01T00:00:00Z" }), true, Value::Null),
-        (json!({ "toEnd": false, "timestamp": "1970-01-01" }), false, json!("1970-01-01T00:00:00.000Z")),
+    for (body, to_end, target, skipped) in [
+        (json!({ "toEnd": true }), true, Value::Null, 2),
+        (json!({ "timestamp": "2026-07-30T12:42:44+02:00" }), false, json!("2026-07-30T10:42:44.000Z"), 0),
+        (json!({ "timestamp": "2026-07-30 10:42:44.1239" }), false, json!("2026-07-30T10:42:44.123Z"), 0),
+        (json!({ "timestamp": "Jul 30 2026 10:42" }), false, json!("2026-07-30T10:42:00.000Z"), 0),
+        (json!({ "toEnd": true, "timestamp": "1970-01-01T00:00:00Z" }), true, Value::Null, 2),
+        (json!({ "toEnd": false, "timestamp": "1970-01-01" }), false, json!("1970-01-01T00:00:00.000Z"), 0),
         (
             json!({ "toEnd": null, "timestamp": "1970-01-01T00:00:00Z", "position": "latest" }),
             false,
             json!("1970-01-01T00:00:00.000Z"),
+            0,
         ),
     ] {
         assert_eq!(
             seek_reply(&broker, "a group", "a queue", &body).await.expect(200).json(),
-            answer(to_end, target),
+            answer(to_end, target, skipped),
             "{body}"
         );
     }
@@ -38,7 +39,7 @@ async fn the_answers_are_those_of_the_table() {
         assert_eq!(
             reply,
             json!({"success": true, "consumerGroup": "a group", "queueName": "a queue", "partitionName": "p/1",
-                   "seekToEnd": true, "targetTimestamp": null, "updated": true}),
+                   "seekToEnd": true, "targetTimestamp": null, "updated": true, "skipped": i64::from(body.is_empty())}),
             "{body}"
         );
     }
