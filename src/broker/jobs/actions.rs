@@ -85,6 +85,12 @@ impl Jobs {
             [JobState::Running] => (PAGE_RUNNING_JOBS, true),
             _ => (PAGE_JOBS, false),
         };
+        // The action may end a delay that has kept the group from expiring.
+        if let Some(name) = range.group.as_deref().filter(|_| queue.options.group_expiry_seconds > 0)
+            && let Some(group) = self.store.find_group(queue.id, name).await?
+        {
+            self.store.record_group_use(group.id).await?;
+        }
         let _held = self.memory.take(Purpose::Request, limit * ROW_BYTES + 3 * LETTER_BYTES_MAX).await?;
         loop {
             let permit = self.inspection.scan_permit().await?;
