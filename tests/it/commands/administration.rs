@@ -59,10 +59,10 @@ async fn queues_and_groups_are_created_configured_and_deleted() {
         &[
             (0, "group billing -q orders", "orders  Default"),
             (1, "group biling --delete --yes", "Did you mean billing?"),
-            (2, "group billing --delete", "--yes"),
+            (2, "group billing --delete --force", "--yes"),
             (0, "group waiting --delete --yes", "was not found"),
-            (0, "group billing --delete --dry-run", "from 2 queues, with 2 pending messages"),
-            (0, "group billing -q mails --delete --yes", "Deleted."),
+            (0, "group billing --delete --force --dry-run", "from 2 queues, with 2 pending messages"),
+            (0, "group billing -q mails --delete --force --yes", "Deleted."),
             (0, "queue orders --delete --dry-run --yes", "Would permanently delete queue orders with 1 messages"),
             (0, "push '' 1", "The queue name is empty"),
             (0, "queue '' --delete --yes", "Deleted."),
@@ -115,8 +115,8 @@ async fn a_seek_takes_times_as_other_programs_print_them() {
         &[
             (2, "seek billing q --to 01/02/2020", "day and month"),
             (1, "seek billing qq --to end", "Queue not found: qq. Did you mean q?"),
-            (2, "seek biling q --to end", "Create consumer group biling"),
-            (0, "seek biling q --to end --yes", "creates it. Did you mean billing?"),
+            (2, "seek biling q --to end --create", "Create consumer group biling"),
+            (1, "seek biling q --to end --yes", "Did you mean billing?"),
         ],
     )
     .await;
@@ -139,7 +139,7 @@ async fn a_terminal_is_asked_before_anything_is_replayed_or_deleted() {
         "queue q --history 1",
         "queue q --set maxWaitTimeSeconds=999999",
         "seek g q --to start",
-        "group g --delete",
+        "group g --delete --force",
         "queue q --delete",
     ] {
         on_terminal(&broker, 1, line, "\n").await;

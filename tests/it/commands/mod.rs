@@ -4,6 +4,7 @@ mod administration;
 mod consuming;
 mod field_numbers;
 mod files;
+mod groups;
 mod interrupted_pushes;
 mod jobs;
 mod mistakes;

@@ -216,8 +216,9 @@ async fn a_deletion_lists_what_is_lost_and_waits_for_confirmation() {
     assert_says(&group, &["position on 1 partition", "3 pending messages", "1 active lease"]);
     assert!(broker.db.find_cursor("q", "p", "g").await.is_some());
 
-    for result in ["was deleted from this queue", "Nothing was deleted"] {
-        assert_says(&submit(&broker, "delete-group", &form(&group, "outcome"), &[("sure", "1")], 200).await, &[result]);
+    for (status, result) in [(200, "was deleted from this queue"), (404, "Consumer group g not found")] {
+        let confirmed = [("sure", "1"), ("force", "1")];
+        assert_says(&submit(&broker, "delete-group", &form(&group, "outcome"), &confirmed, status).await, &[result]);
     }
     assert!(
         broker.db.find_cursor("q", "p", "g").await.is_none()
