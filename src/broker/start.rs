@@ -189,7 +189,6 @@ impl Broker {
         };
         let staged = StagedWork {
             limits: limits.clone(),
-            unordered: unordered.clone(),
             pacing: pacing.clone(),
             store: store.clone(),
             destinations,

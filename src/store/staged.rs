@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use futures_util::TryFutureExt;
 use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, Error, PgConnection, Row};
 use tokio::time::timeout;
@@ -20,6 +21,7 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueName, TenantId};
 use crate::store::ack::last_errors::LastError;
+use crate::store::database::connection::is_outcome_unknown;
 use crate::store::error::{During, StoreResult, Timed};
 pub use crate::store::messages::guarded::StagedKey;
 use crate::store::messages::segments::AppendTx;
@@ -120,8 +122,6 @@ pub struct StagedAck {
     pub is_over: bool,
     /// Whether some of the lease's messages will be redelivered.
     pub redelivers: bool,
-    /// Whether a nack on an unordered queue leaves the other messages of its partition leased.
-    pub keeps_lease: bool,
     /// The number of messages that the ack completed.
     pub completed: u64,
     /// The error of a nack on an encrypted queue, which the broker must encrypt and store.
@@ -189,7 +189,7 @@ const TAKE_ACKS: &str = concat!(
     new_rows!("queen.staged_acks", "m.ctid AS place"),
     " LIMIT $3) \
      DELETE FROM queen.staged_acks a USING found f WHERE a.ctid = f.place \
-     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.keeps_lease, a.completed, a.last_error"
+     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed, a.last_error"
 );
 
 /// The dedicated connection that polls for pushes, acks and timer changes made from SQL.
@@ -350,13 +350,18 @@ impl StagingConnection {
         decode_poll(&rows).during("looking for staged messages")
     }
 
-    /// Deletes and returns the acks made from SQL that were committed after the snapshot `since`. Losing them in a
-    /// crash is harmless. The SQL function `queen.ack` has already moved the cursors, and other brokers rescan the
-    /// cursors.
+    /// Deletes and returns the acks made from SQL that were committed after the snapshot `since`. The SQL function
+    /// `queen.ack` has already moved the cursors. If the response is lost, or this broker dies, a scan finds their partitions.
     pub async fn take_acks(&mut self, since: Option<&TransactionSnapshot>) -> StoreResult<Vec<StagedAck>> {
         let (open, next) = TransactionSnapshot::parameters(since);
         let rows = sqlx::query(TAKE_ACKS).bind(open).bind(next).bind(ROWS_MAX as i64).fetch_all(&mut self.session);
-        let rows = with_timeout(self.response_timeout, rows).timed("taking staged acks").await?;
+        let lost = self.generation.lost_commits();
+        let response = with_timeout(self.response_timeout, rows).inspect_err(|error| {
+            if is_outcome_unknown(error) {
+                lost.report();
+            }
+        });
+        let rows = response.timed("taking staged acks").await?;
         rows.iter().map(ack_of).collect::<Result<_, _>>().during("taking staged acks")
     }
 
@@ -429,7 +434,6 @@ fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {
         lease_id: LeaseId(row.try_get("worker_id")?),
         is_over: row.try_get("is_over")?,
         redelivers: row.try_get("comes_again")?,
-        keeps_lease: row.try_get("keeps_lease")?,
         completed: row.try_get::<i64, _>("completed")?.unsigned_abs(),
         error: row.try_get::<Option<&[u8]>, _>("last_error")?.and_then(LastError::unpack),
     })

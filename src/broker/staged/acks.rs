@@ -15,12 +15,9 @@ use crate::broker::ack::pacing::Progress;
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::group::Release;
 use crate::broker::statistics::totals::Count;
-use crate::ids::Offset;
 use crate::metrics as names;
 use crate::store::ack::last_errors::ErrorWrite;
-use crate::store::messages::segments::Span;
 use crate::store::staged::{ROWS_MAX, StagedAck, StagingConnection};
-use crate::store::unordered::leases::Unacked;
 
 impl StagedWork {
     /// Reads the new acks that applications made with the SQL function `queen.ack`, and tells all brokers which leases
@@ -46,8 +43,8 @@ impl StagedWork {
                 has_dead_letters |= ack.redelivers && ack.completed > 0;
                 self.ack.settled(ack.partition, change_of(ack));
                 self.count_ack(ack);
+                self.record_progress(ack);
             }
-            self.update_leases(&acks).await?;
             may_have_acks = acks.len() >= ROWS_MAX;
         }
         // One page at a time, so that many dead letters do not hold up pushes and acks.
@@ -66,24 +63,15 @@ impl StagedWork {
         Ok(any || state.letters_after.is_some())
     }
 
-    /// Ends unordered leases in the partitions that had a nack, and reports the other acks as progress.
-    async fn update_leases(&self, acks: &[StagedAck]) -> BrokerResult<()> {
-        let nacks = acks.iter().filter(|ack| ack.redelivers && !ack.is_over && ack.lease_id.is_unordered());
-        let whole = |partition| Some(Span { partition, first: Offset(0), last: Offset(i64::MAX) });
-        let ended: Vec<_> =
-            nacks.filter(|ack| !ack.keeps_lease).map(|ack| (ack.lease_id, whole(ack.partition))).collect();
-        self.unordered.release(&ended, Unacked::Skipped).await?;
-        let progress = |ack: &StagedAck| Progress {
+    /// The application's transaction has renewed the lease itself (`queen.renew_acked_lease`).
+    fn record_progress(&self, ack: &StagedAck) {
+        let progress = Progress {
             acked: ack.completed.max(1) as i64,
             has_released: ack.is_over,
             has_failed: ack.redelivers,
             ..Progress::default()
         };
-        // The application's transaction has renewed the lease itself (`queen.renew_acked_lease`).
-        for ack in acks {
-            self.pacing.record(ack.lease_id, &progress(ack));
-        }
-        Ok(())
+        self.pacing.record(ack.lease_id, &progress);
     }
 
     /// Encrypts and stores the errors of nacks on encrypted queues.

@@ -35,7 +35,6 @@ use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
 use crate::broker::statistics::counters::Activity;
-use crate::broker::unordered::Unordered;
 use crate::ids::QueueName;
 use crate::store::Store;
 use crate::store::old_versions::FullScans;
@@ -71,7 +70,6 @@ pub struct StagedWork {
     pub fusion: PushFusion,
     /// The ack pipeline, which must be told when the SQL function `queen.ack` has changed a lease.
     pub ack: AckPipeline,
-    pub unordered: Unordered,
     pub pacing: Pacing,
     /// Receives the `NOTIFY` with which applications wake the brokers.
     pub peers: Peers,

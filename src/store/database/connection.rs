@@ -72,6 +72,11 @@ impl State {
     }
 }
 
+/// Whether a statement that has failed with this error may commit nevertheless.
+pub(in crate::store) fn is_outcome_unknown(error: &Error) -> bool {
+    matches!(State::after(error), State::Broken | State::Unresponsive)
+}
+
 /// A pooled connection. When dropped, it returns to the pool if it can be reused.
 pub struct Connection {
     /// `None` only during `drop`.

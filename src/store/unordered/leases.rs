@@ -79,8 +79,6 @@ pub enum Unacked {
     Undelivered,
     /// The consumer has received a part of the response, so the lease counts as expired.
     Interrupted,
-    /// The consumer has reported a failure for another message of the partition, so the delivery is not counted.
-    Skipped,
     /// The broker has leased them for a redrive, which is no delivery, and could not move them.
     NotMoved,
 }
@@ -185,7 +183,7 @@ impl Store {
             .bind(column(|span| span.partition.0))
             .bind(column(|span| span.first.0))
             .bind(column(|span| span.last.0))
-            .bind(matches!(why, Unacked::Undelivered | Unacked::Skipped))
+            .bind(why == Unacked::Undelivered)
             .bind(why == Unacked::Interrupted)
             .bind(why == Unacked::Undelivered)
             .fetch_all(&self.claims)

@@ -62,6 +62,26 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.note_staged_due FROM PUBLIC;
 
+-- Trigger: when a broker reads a nack from SQL, releases the rest of its lease in that partition, and does not count their delivery. As part
+-- of that read, the release cannot be lost with the broker's connection. Locked rows are left to expire.
+CREATE OR REPLACE FUNCTION queen.release_after_staged_nack() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    due timestamptz;
+BEGIN
+    WITH released AS (
+        UPDATE queen.deliveries SET lease_id = NULL, is_final = false, receives = receives - 1,
+            started_at = least(started_at, statement_timestamp()), due_at = least(started_at, statement_timestamp())
+        WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE lease_id = OLD.worker_id AND partition_id + 0 = OLD.partition_id
+                                     AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = OLD.group_id) FOR UPDATE SKIP LOCKED))
+        RETURNING due_at)
+    SELECT min(due_at) INTO due FROM released;
+    IF due IS NOT NULL THEN
+        PERFORM queen.note_due(OLD.partition_id, OLD.group_id, due);
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.release_after_staged_nack FROM PUBLIC;
+
 -- Moves a cursor past its finished messages after the change back to `ordered: true`. That change requires that no deliveries are left. If
 -- an imported file has some nevertheless, ordered delivery starts at the first of them.
 CREATE OR REPLACE FUNCTION queen.restore_order(partition bigint, reader int) RETURNS boolean LANGUAGE plpgsql AS $$
