@@ -100,10 +100,12 @@ const RESCHEDULE: &str = concat!(
 );
 
 /// A subquery for the rows of partition `p`, each with the number of the first rule that deletes it. A row's age counts
-/// from its commit time, unless a wrong clock has put that in the future.
+/// from its commit time, unless that comes from a wrong clock.
 const ROWS: &str = "(SELECT *, CASE WHEN created_at < p.completed_before AND base_offset + messages - 1 <= p.slowest THEN 1 \
          WHEN created_at < p.aged_before THEN 2 WHEN created_at < p.waited_before THEN 3 END AS rule \
-       FROM (SELECT base_offset, CASE WHEN created_at > now() THEN queen.aged_from(created_at, xmin) ELSE created_at END AS created_at, \
+       FROM (SELECT base_offset, CASE WHEN created_at > now() THEN queen.aged_from(created_at, xmin) \
+           WHEN created_at < (SELECT queen.misdated_before(now())) THEN queen.corrected_time(created_at, xmin, now()) \
+           ELSE created_at END AS created_at, \
          {sizes} FROM {table} WHERE partition_id = p.id AND base_offset >= p.low) r)";
 
 static DELETE_SEGMENTS: LazyLock<String> = LazyLock::new(|| {

@@ -29,7 +29,7 @@ macro_rules! count_in {
             "LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
             newest!("group_id", "$4"),
             ") c ON true, \
-               queen.last_older_than(p.id, greatest(c.committed, p.log_start - 1), CASE WHEN $5 > 0 THEN p.last_offset END, \
+               queen.last_expired(p.id, greatest(c.committed, p.log_start - 1), CASE WHEN $5 > 0 THEN p.last_offset END, \
                  statement_timestamp(), $5) expired, \
                greatest(c.handed_out, expired) handed, \
                queen.last_undelayed(p.id, handed, p.last_offset, statement_timestamp(), $6) undelayed, \

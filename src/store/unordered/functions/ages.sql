@@ -27,6 +27,32 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.last_older_than TO PUBLIC;
 
+-- Like last_older_than, for retention, which must not count the error of a clock that was behind (clock/functions/corrections.sql).
+CREATE OR REPLACE FUNCTION queen.last_expired(partition bigint, low bigint, high bigint, at timestamptz, seconds int) RETURNS bigint
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    cutoff constant timestamptz := at - make_interval(secs => seconds);
+    probe bigint;
+BEGIN
+    high := queen.last_older_than(partition, low, high, at, seconds);
+    IF high = low THEN
+        RETURN low;
+    ELSIF queen.misdated_before(at) <= cutoff THEN
+        RETURN high;
+    END IF;
+    WHILE low < high LOOP
+        probe := (low + high + 1) / 2;
+        IF (SELECT queen.corrected_time(created_at, xmin, at) FROM queen.log_segments WHERE partition_id = partition AND base_offset <= probe
+            ORDER BY base_offset DESC LIMIT 1) > cutoff THEN
+            high := probe - 1;
+        ELSE
+            low := probe;
+        END IF;
+    END LOOP;
+    RETURN low;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.last_expired TO PUBLIC;
+
 -- Returns the last offset whose `delayedProcessing` has ended. A commit time in the future comes from a wrong clock, and holds nothing
 -- back.
 CREATE OR REPLACE FUNCTION queen.last_undelayed(partition bigint, low bigint, high bigint, at timestamptz, delay int) RETURNS bigint

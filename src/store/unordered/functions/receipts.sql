@@ -57,7 +57,8 @@ BEGIN
                 AND offsets[entry] > greatest(p.log_start - 1, (SELECT greatest(handed_out, committed) FROM queen.log_consumers
                     WHERE partition_id = p.id AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1));
             outcome := CASE WHEN FOUND THEN 'expired' ELSE 'gone' END;
-        ELSIF stored IS NULL OR retention > 0 AND stored <= at - make_interval(secs => retention) THEN
+        ELSIF stored IS NULL OR retention > 0 AND stored <= at - make_interval(secs => retention)
+            AND queen.last_expired(partitions[entry], offsets[entry] - 1, offsets[entry], at, retention) = offsets[entry] THEN
             DELETE FROM queen.deliveries WHERE ctid = d.ctid;
             outcome := CASE WHEN due IS NOT NULL THEN 'gone' END;
         ELSIF coalesce(d.first_at, d.started_at) > received[entry]
