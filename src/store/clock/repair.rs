@@ -74,6 +74,14 @@ pub const STORED_TIMES: &[StoredTime] = &[
             not_before = not_before - r.shift",
     },
     StoredTime {
+        table: "log_consumers",
+        reported_as: Some("pauses of partitions"),
+        written_at: "CASE WHEN isfinite(paused_until) THEN pause_set_at END",
+        condition: "(r.is_trusted OR paused_until <= r.old_time) \
+            AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = group_id)",
+        assignments: "pause_set_at = pause_set_at - r.shift, paused_until = paused_until - r.shift",
+    },
+    StoredTime {
         table: "deliveries",
         reported_as: Some("leases and retry delays of unordered queues"),
         written_at: "started_at",

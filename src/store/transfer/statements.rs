@@ -6,8 +6,8 @@
 
 use super::digests::{BUCKETS, Filter};
 use super::kinds::{
-    CURSOR, DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSED_UNTIL,
-    Parent, QUEUE, STREAM_STATE, TIME,
+    CURSOR, DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT,
+    PAUSED_UNTIL, Parent, QUEUE, STREAM_STATE, TIME,
 };
 use crate::store::optional_name;
 
@@ -130,8 +130,8 @@ impl Kind {
         // The other cell may run the previous release, which must compute the same checksum. A last error, a pause and
         // limits per partition therefore count only where they are set.
         rest.retain(|field| ![ERROR_OFFSET, PAUSED_UNTIL].contains(field) && !PARTITION_LIMITS.contains(field));
-        // A replay's lineage never changes.
-        rest.retain(|field| !LINEAGE.contains(field));
+        // A replay's lineage never changes, and the start of a pause changes only with its end.
+        rest.retain(|field| !LINEAGE.contains(field) && *field != PAUSE_SET_AT);
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
         let optional = match self {
             _ if *self == CURSOR => {

@@ -1,5 +1,8 @@
 //! The database's clock is wrong for a moment, and is then corrected.
 
+mod behind;
+mod pauses;
+
 use chrono::{DateTime, TimeDelta, Timelike, Utc};
 use serde_json::{Value, json};
 use sqlx::{Executor, PgPool};

@@ -6,7 +6,7 @@ use super::{Finding, Severity};
 use crate::store::clock::future_times::FutureTimes;
 
 const ADVICE: &str = "Check the clock of the database host, and correct it if it is behind. If it is right, it was ahead earlier, \
-    and leases, delays and timers from then end late. Only in that case, run UPDATE queen.clock SET repair_at = now() in PostgreSQL. \
+    and leases, delays, pauses and timers from then end late. Only in that case, run UPDATE queen.clock SET repair_at = now() in PostgreSQL. \
     Messages keep their createdAt, and the affected partitions deliver without delayedProcessing and windowBuffer until about that time.";
 
 pub(super) fn finding(times: &[FutureTimes]) -> Finding {
