@@ -3,7 +3,9 @@
 
 mod agreement;
 mod costs;
+mod deadlines;
 mod events;
+mod lost_acks;
 
 use serde_json::{Value, json};
 

@@ -74,11 +74,13 @@ GRANT EXECUTE ON FUNCTION queen.lease_to_reaper TO PUBLIC;
 -- Returns the cursor's new next_due, after the deliveries that were due since `due` have been served.
 --
 -- Finished messages leave dead index entries up to one lease duration ahead, so a busy cursor looks only a second ahead. A quiet one
--- looks further each time.
+-- looks further each time. An imported cursor has no `handed_at`, and a wrong clock can leave one in the future. Both count as quiet,
+-- or their partitions would be checked every second.
 CREATE OR REPLACE FUNCTION queen.find_next_due(partition bigint, reader int, due timestamptz, at timestamptz, handed_at timestamptz)
 RETURNS timestamptz LANGUAGE plpgsql AS $$
 DECLARE
-    horizon constant timestamptz := at + greatest(at - handed_at, interval '1 second');
+    horizon constant timestamptz := at + CASE WHEN handed_at <= at + interval '5 seconds' THEN greatest(at - handed_at, interval '1 second')
+                                              ELSE interval '1 day' END;
 BEGIN
     RETURN coalesce((SELECT due_at FROM queen.deliveries WHERE queen.index_key(group_id) = reader AND queen.index_key(partition_id) = partition
                      AND queen.index_key(due_at) BETWEEN due AND horizon ORDER BY queen.index_key(due_at) LIMIT 1), horizon);

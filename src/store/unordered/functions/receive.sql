@@ -4,7 +4,7 @@
 -- Hides messages for a visibility timeout, for many receives at once. Like take_messages, with these differences:
 --   - `others` are further partitions of the queue, about which the broker may not have been notified yet.
 --   - The partition that has waited longest goes first, no message is delivered alone, and expired messages are skipped.
---   - With `in_order`, a partition yields nothing after its first hidden message. If new ones wait behind that, it is `limited`.
+--   - With `in_order`, a partition yields nothing after its first hidden message. If new ones, even delayed, wait behind that, it is `limited`.
 --   - If the queue `target` exists, messages that were received `receives_max` times are leased to `reaper`. Their kind is `redrive`.
 --   - With `needs_cursors`, nothing is leased if a cursor is missing, because that partition could be the first in order.
 --   - With `checks_timers`, a row of the kind `timer_due` says that a delayed message is about to be stored.
@@ -110,7 +110,7 @@ BEGIN
         END IF;
         expired := greatest(finished, visit.log_start - 1);
         IF options.retention > 0 THEN
-            expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
+            expired := queen.last_expired(partition, expired, visit.last_offset, at, options.retention);
         END IF;
         IF expired > finished OR visit.committed + 1 < visit.log_start THEN
             delivered := greatest(delivered, expired);
@@ -215,7 +215,7 @@ BEGIN
         last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
         wait := date_part('epoch', coalesce(blocked_until, due) - at);
         first := first_unfinished;
-        is_limited := blocked_until IS NOT NULL AND (visible > delivered OR has_more_due);
+        is_limited := blocked_until IS NOT NULL AND (visit.last_offset > delivered OR has_more_due);
         IF slots = 0 AND (last > 0 OR wait <= 0 OR is_limited) THEN
             is_limited := true;
             wait := date_part('epoch', greatest(limited_until, blocked_until) - at);
