@@ -52,9 +52,14 @@ const TARGET: &str = concat!(
 
 /// `$3` is true for a pause, which lasts `$4` seconds or else until a resume. A resume leaves an unpaused cursor alone,
 /// because a write could abort an application's open ack.
+///
+/// An earlier pause can date from a clock that was ahead. The new one then counts from that time too, so that it keeps its
+/// length when both are repaired (`store/clock/repair.rs`).
 const SWITCH: &str = concat!(
-    "UPDATE queen.log_consumers c SET paused_until = CASE WHEN $3 \
-       THEN greatest(c.paused_until, coalesce(clock_timestamp() + make_interval(secs => $4), 'infinity')) END \
+    "UPDATE queen.log_consumers c SET (paused_until, pause_set_at) = ( \
+       SELECT greatest(c.paused_until, ends_at), CASE WHEN c.paused_until >= ends_at THEN c.pause_set_at ELSE set_at END \
+       FROM greatest(clock_timestamp(), CASE WHEN isfinite(c.paused_until) THEN c.pause_set_at END) set_at, \
+         coalesce(set_at + make_interval(secs => $4), 'infinity') ends_at WHERE $3) \
      WHERE c.partition_id = $1 AND c.group_id = $2 AND ($3 OR c.paused_until IS NOT NULL) \
        AND (SELECT NOT fenced OR queen.check_queue(queue_id) FROM queen.consumer_groups WHERE id = $2) RETURNING ",
     pause_columns!("c")
