@@ -93,6 +93,8 @@ pub(super) const ERROR_OFFSET: Field = ("errorOffset", "queen.error_offset(t.las
 /// A pause that only a resume ends travels as a time in the year 9999, because imports refuse `infinity`.
 pub(super) const PAUSED_UNTIL: Field =
     ("pausedUntil", "CASE WHEN t.paused_until = 'infinity' THEN '9999-12-31Z' ELSE t.paused_until END", TIME);
+pub(super) const PAUSE_SET_AT: Field =
+    ("pauseSetAt", "CASE WHEN t.pause_set_at <= nullif(t.paused_until, 'infinity') THEN t.pause_set_at END", TIME);
 /// These are null without a limit.
 pub(super) const PARTITION_LIMITS: [Field; 2] = [
     ("maxConcurrencyPerPartition", "nullif(t.max_concurrency_per_partition, 0)", "int"),
@@ -291,6 +293,7 @@ pub static CURSOR: Kind = Kind {
         ("delayedAt", "CASE WHEN t.lease_acquired_at <= t.not_before THEN t.lease_acquired_at END", TIME),
         ("handedOut", "t.handed_out", "bigint"),
         PAUSED_UNTIL,
+        PAUSE_SET_AT,
         ERROR_OFFSET,
     ],
     payload: Some(LAST_ERROR),
@@ -302,9 +305,9 @@ pub static CURSOR: Kind = Kind {
         "LATERAL (SELECT * FROM ( \
            SELECT ctid, q.group_names ->> group_id::text AS name, committed, coalesce(total_consumed, committed + 1) AS consumed, \
              batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out, lease_acquired_at, paused_until, \
-             CASE WHEN queen.error_offset(last_error) > committed THEN last_error END AS last_error \
+             pause_set_at, CASE WHEN queen.error_offset(last_error) > committed THEN last_error END AS last_error \
            FROM queen.log_consumers WHERE partition_id = p.id \
-           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
+           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
              SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot, snapshot_origin) AS exact \
              FROM queen.consumer_groups g \
              WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
@@ -325,22 +328,23 @@ pub static CURSOR: Kind = Kind {
         ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, CASE WHEN \"handedOut\" IS NOT NULL THEN timestamptz '-infinity' END AS next_due, \
            CASE WHEN \"delayedAt\" <= \"notBefore\" THEN \"delayedAt\" END AS delayed_at, \
            CASE WHEN \"pausedUntil\" >= '9999-01-01Z' THEN 'infinity' ELSE \"pausedUntil\" END AS paused_until, \
+           CASE WHEN \"pauseSetAt\" <= \"pausedUntil\" THEN \"pauseSetAt\" END AS pause_set_at, \
            queen.pack_error(\"errorOffset\", encrypted, payload) AS last_error, \
            (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
            FROM placed r), \
          changed AS (UPDATE queen.log_consumers c SET committed = r.committed, total_consumed = nullif(r.consumed, r.committed + 1), \
            batch_retry_count = r.retries, attempts = r.attempts, attempt_start = r.\"attemptStart\", attempt_end = r.\"attemptEnd\", \
            handed_out = r.\"handedOut\", next_due = r.next_due, lease_acquired_at = r.delayed_at, last_error = r.last_error, \
-           paused_until = r.paused_until, \
+           paused_until = r.paused_until, pause_set_at = r.pause_set_at, \
            expired_ends = r.\"expiredLeaseEnds\", not_before = r.\"notBefore\" FROM cursors r WHERE c.ctid = r.place), \
          fresh AS MATERIALIZED (SELECT * FROM cursors WHERE place IS NULL), \
          inserted AS (",
         insert_cursors!(
             "fresh",
             "handed_out, next_due, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before, \
-             lease_acquired_at, last_error, paused_until",
+             lease_acquired_at, last_error, paused_until, pause_set_at",
             "\"handedOut\", next_due, committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
-             \"expiredLeaseEnds\", \"notBefore\", delayed_at, last_error, paused_until"
+             \"expiredLeaseEnds\", \"notBefore\", delayed_at, last_error, paused_until, pause_set_at"
         ),
         ") SELECT FROM cursors"
     )),
