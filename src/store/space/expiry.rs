@@ -28,12 +28,17 @@ const QUEUES_WITH_OLD_LETTERS: &str = "SELECT q.id FROM queen.queues q WHERE q.d
        AND (SELECT failed_at FROM queen.dead_letters WHERE queue_id = q.id ORDER BY failed_at LIMIT 1) \
          < now() - make_interval(secs => q.dead_letter_retention_seconds) ORDER BY random()";
 
-/// Deletes up to `$2` dead letters, queue by queue in the order of `$1`.
+/// Deletes up to `$2` dead letters, queue by queue in the order of `$1`. It looks past at most 1,000 that are locked,
+/// or only seem old because the clock was behind.
 const DELETE_OLD_LETTERS: &str = "DELETE FROM queen.dead_letters WHERE ctid = ANY (ARRAY( \
        SELECT d.place FROM unnest($1::int[]) AS u (id), LATERAL ( \
-         SELECT ctid AS place FROM queen.dead_letters WHERE queue_id = u.id AND failed_at < ( \
-           SELECT now() - make_interval(secs => nullif(dead_letter_retention_seconds, 0)) FROM queen.queues WHERE id = u.id AND NOT fenced) \
-         ORDER BY failed_at LIMIT $2 FOR UPDATE SKIP LOCKED) d LIMIT $2)) RETURNING queue_id";
+         SELECT now() - make_interval(secs => nullif(dead_letter_retention_seconds, 0)) AS cutoff FROM queen.queues \
+         WHERE id = u.id AND NOT fenced OFFSET 0) q, LATERAL ( \
+         SELECT ctid AS place, xmin AS version, failed_at FROM queen.dead_letters WHERE queue_id = u.id AND failed_at < q.cutoff \
+         ORDER BY failed_at LIMIT $2 + 1000) d, LATERAL ( \
+         SELECT FROM queen.dead_letters WHERE ctid = d.place AND (q.cutoff > (SELECT queen.misdated_before(now())) \
+           OR queen.corrected_time(d.failed_at, d.version, now()) < q.cutoff) FOR UPDATE SKIP LOCKED) locked \
+       LIMIT $2)) RETURNING queue_id";
 
 /// Marks the groups `$1` as used. To save writes, `used_at` may lag by 1% of the expiry time. It is never before the last
 /// reading of the clock, which may be behind for a moment.
