@@ -11,6 +11,7 @@ use super::names;
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note};
 use super::values::seconds;
 use crate::broker::problems::group_argument;
+use crate::input::case::folded;
 use crate::input::duration::DurationError;
 
 #[derive(Debug, Args)]
@@ -44,11 +45,11 @@ fn lag_limit(text: &str) -> Result<i64, DurationError> {
 
 impl Queues {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
-        let wanted = self.text.unwrap_or_default().to_lowercase();
+        let wanted = self.text.unwrap_or_default();
         let mut queues = names::all_queues(broker).await?;
-        queues.retain(|queue| text_of(&queue["name"]).to_lowercase().contains(&wanted));
+        queues.retain(|queue| folded(&text_of(&queue["name"])).contains(&folded(&wanted)));
         // A script may really search for a word such as "config", and expects an empty list.
-        if let Some(hint) = names::command_hint("queue", &wanted).filter(|_| !out.is_json) {
+        if let Some(hint) = names::command_hint("queue", &wanted.to_lowercase()).filter(|_| !out.is_json) {
             if queues.is_empty() {
                 note(&format!("No queue has {wanted:?} in its name.{hint}"));
             } else {

@@ -3,6 +3,7 @@
 //!
 //! Each error message states the cause. The caller adds the name of the field, flag or file.
 
+pub mod case;
 pub mod duration;
 pub mod pem;
 pub mod position;

@@ -1,11 +1,12 @@
 //! Keeps the totals of all consumer groups sorted by queue and by lag, so that console pages need not sort them.
 
 use crate::broker::inspect::groups::GroupTotals;
+use crate::input::case::folded;
 
 #[derive(Debug, Default)]
 pub struct Groups {
     by_queue: Vec<GroupTotals>,
-    /// Indexes into `by_queue`, worst lag first, each with the lower-case group and queue names for searching.
+    /// Indexes into `by_queue`, worst lag first, each with the case-folded group and queue names for searching.
     by_lag: Vec<(usize, String)>,
 }
 
@@ -14,7 +15,7 @@ impl Groups {
         by_queue.sort_by(|a, b| a.queue.cmp(&b.queue));
         let mut order: Vec<_> = by_queue.iter().enumerate().collect();
         order.sort_by_cached_key(|(_, group)| -group.lag_seconds);
-        let names = order.into_iter().map(|(nth, g)| (nth, [&*g.group, &*g.queue].join("\0").to_lowercase()));
+        let names = order.into_iter().map(|(nth, g)| (nth, folded(&[&*g.group, &*g.queue].join("\0"))));
         Groups { by_lag: names.collect(), by_queue }
     }
 
@@ -27,7 +28,7 @@ impl Groups {
 
     /// Returns the groups whose name or queue name contains `text`, ignoring case, worst lag first.
     pub fn named(&self, text: &str) -> impl Iterator<Item = &GroupTotals> + use<'_> {
-        let text = text.to_lowercase();
+        let text = folded(text);
         self.by_lag
             .iter()
             .filter(move |(_, names)| names.contains(&text))

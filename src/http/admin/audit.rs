@@ -77,7 +77,8 @@ pub async fn audit_page(state: &AppState, trail: Trail, query: &Query) -> ApiRes
     let before = query.text("before").map(Uuid::try_parse).transpose();
     let before = before.map_err(|_| ApiError::BadRequest("before must be the id of an audit log entry".into()))?;
     let limit = query.integer("limit")?.unwrap_or(100).clamp(1, LISTED_MAX);
-    let entries = state.broker()?.audit().list(trail, query.name("text")?.unwrap_or_default(), before, limit).await?;
+    let entries =
+        state.broker()?.audit().list(trail, query.name("text")?.unwrap_or_default().trim(), before, limit).await?;
     let next = entries.last().filter(|_| entries.len() as i64 == limit).map(|entry| entry.id);
     Ok((entries, next))
 }

@@ -16,7 +16,7 @@ pub const ROUTES: &[Route] = &[route!(get "/console/groups" ReadOnly Tenant "Lis
 const GROUPS_MAX: usize = 100;
 
 pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
-    let (text, from) = (query.name("text")?.unwrap_or_default(), page_offset(&query));
+    let (text, from) = (query.name("text")?.unwrap_or_default().trim(), page_offset(&query));
     let all = state.broker()?.console().groups(visitor.caller.tenant).await?;
     let groups: Vec<&GroupTotals> = all.iter().flat_map(|all| all.named(text)).collect();
     let from = usize::try_from(from).unwrap_or(0);
@@ -30,7 +30,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
         section.table.first {
             table {
                 thead { tr {
-                    th.fill { "Consumer group" } th { "Queue" } th.r3 {} th.n { "Pending" } th.n.r2 title=(LAG_MEANING) { "Lag" } th.n.r3 { "Lagging partitions" }
+                    th.fill { "Consumer group" } th.r2 { "Queue" } th.r3 {} th.n { "Pending" } th.n.r2 title=(LAG_MEANING) { "Lag" } th.n.r3 { "Lagging partitions" }
                 } }
                 tbody #groups data-live {
                     @for group in &page {
@@ -40,8 +40,9 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
                                 a class={ "cut state " (state.into_str()) } title=(group.group) href=(link("group", &[("queue", &group.queue), ("name", &group.group)])) {
                                     (group_name(&group.group)) span.said { ", " (status_text) }
                                 }
+                                span.dim.brief { "Queue " (group.queue) }
                             }
-                            td { a.cut.narrow title=(group.queue) href=(link("queue", &[("name", &group.queue), ("group", &group.group)])) { (group.queue) } }
+                            td.r2 { a.cut.narrow title=(group.queue) href=(link("queue", &[("name", &group.queue), ("group", &group.group)])) { (group.queue) } }
                             td.dim.r3 aria-hidden="true" { (status_text) }
                             td.n { @if matches!(state, Health::Bad | Health::Warn) { b class=(state.into_str()) { (count(group.lag)) } } @else { (count(group.lag)) } }
                             td.n.r2 { (duration(group.lag_seconds as f64)) }

@@ -91,6 +91,12 @@ impl<'q> Selection<'q> {
     }
 }
 
+fn trimmed(search: &JobSearch) -> JobSearch {
+    let [id, queue, group, partition] = [&search.id, &search.queue, &search.group, &search.partition]
+        .map(|name| name.as_deref().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned));
+    JobSearch { id, queue, group, partition, ..search.clone() }
+}
+
 fn read_position(text: &str) -> ApiResult<ScanPosition> {
     // A position that skips a queue is one byte longer than that queue's name.
     let is_name = |name: &String| name.len() <= crate::ids::NAME_BYTES_MAX + 1 && !name.contains('\0');
@@ -151,7 +157,14 @@ async fn section(
     (key, title, kind): List,
 ) -> PageResult<Html> {
     let (broker, search, view) = (state.broker()?, &selection.search, selection.own_address());
-    let page = broker.console().search_jobs(broker.jobs(), kind, search).await?;
+    let mut page = broker.console().search_jobs(broker.jobs(), kind, search).await?;
+    // Spaces around an id or a name usually come from pasting, but can be part of it.
+    let pasted = trimmed(search);
+    let is_pasted = pasted != *search && page.as_ref().is_some_and(|page| page.found.is_empty());
+    if is_pasted {
+        page = broker.console().search_jobs(broker.jobs(), kind, &pasted).await?;
+    }
+    let search = if is_pasted { &pasted } else { search };
     // Most installations have no such jobs, so the empty list appears only on request.
     if kind == WAITING && selection.field("state").is_empty() && page.as_ref().is_none_or(|page| page.found.is_empty())
     {
@@ -162,7 +175,7 @@ async fn section(
             div.bar {
                 h2 { (title) }
                 @if let Some(partition) = search.partition.as_deref().filter(|_| kind == JobKind::Dead) {
-                    @let (queue, group) = (selection.field("queue"), search.group.as_deref().unwrap_or_default());
+                    @let (queue, group) = (search.queue.as_deref().unwrap_or_default(), search.group.as_deref().unwrap_or_default());
                     a href=(link("dead-letters", &[("queue", queue), ("group", group), ("partition", partition)])) { "Replay or delete all of this partition" }
                 }
             }

@@ -9,22 +9,21 @@ use super::problems::group_name;
 use super::text::link;
 use crate::broker::console::QueueOrder;
 use crate::http::state::AppState;
+use crate::input::case::folded;
 
 /// The search dialog suggests at most this many queues, and at most this many consumer groups.
 const NAMES_MAX: usize = 8;
 
 pub async fn jump(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
-    let text = query.name("text")?.unwrap_or_default();
+    let text = query.name("text")?.unwrap_or_default().trim();
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let order = if text.is_empty() { QueueOrder::Pending } else { QueueOrder::Name };
     let queues = console.queues(tenant, text, order, 0).await?;
     let (is_loaded, queues) = (queues.is_some(), queues.unwrap_or_default());
     let groups = console.groups(tenant).await?.unwrap_or_default();
-    let wanted = text.to_lowercase();
-    let groups = groups
-        .named(text)
-        .take_while(|_| !text.is_empty())
-        .filter(|group| group.group.to_lowercase().contains(&wanted));
+    let wanted = folded(text);
+    let groups =
+        groups.named(text).take_while(|_| !text.is_empty()).filter(|group| folded(&group.group).contains(&wanted));
     let list = html! {
         @if !is_loaded { li.dim data-soon { "Searching queues…" } }
         @for queue in queues.iter().take(NAMES_MAX) {

@@ -41,6 +41,7 @@ pub const ROUTES: &[Route] = &[
     route!(post "/console/push-copy" ReadWrite Tenant "Push a copy of a message" => push_copy).page(),
 ];
 
+#[derive(Clone)]
 struct Selection {
     partition: String,
     id: String,
@@ -69,17 +70,34 @@ impl Selection {
 }
 
 pub async fn show(state: AppState, visitor: Visitor, RawQuery(raw): RawQuery) -> PageResult {
-    let (mut selection, query) = (Selection::read(raw.as_deref())?, Query::parse(raw.as_deref())?);
+    let (selection, query) = (Selection::read(raw.as_deref())?, Query::parse(raw.as_deref())?);
     // Together with a queue, the partition is given by its name.
     let Some(queue) = query.name("queue")? else { return page(&state, &visitor, &selection, None).await };
-    let (jobs, name) = (state.broker()?.jobs(), query.name("partition")?.unwrap_or(DEFAULT_PARTITION));
+    let typed = [queue, query.name("partition")?.unwrap_or(DEFAULT_PARTITION), &selection.id];
+    let response = look_up(&state, &visitor, typed, selection.clone()).await?;
+    // Spaces around a name usually come from pasting, but can be part of it.
+    let trimmed = typed.map(str::trim);
+    if response.status() == StatusCode::NOT_FOUND && trimmed != typed {
+        return look_up(&state, &visitor, trimmed, selection.clone()).await;
+    }
+    Ok(response)
+}
+
+async fn look_up(
+    state: &AppState,
+    visitor: &Visitor,
+    [queue, name, id]: [&str; 3],
+    mut selection: Selection,
+) -> PageResult {
+    let jobs = state.broker()?.jobs();
+    id.clone_into(&mut selection.id);
     let response = match jobs.partition_id(visitor.caller.queue(queue), name).await? {
         Some(id) => {
             selection.partition = id;
-            page(&state, &visitor, &selection, None).await?
+            page(state, visitor, &selection, None).await?
         }
         None => {
-            not_found(&state, &visitor, Tab::Messages, &format!("Partition {name} of queue {queue} not found")).await?
+            not_found(state, visitor, Tab::Messages, &format!("Partition {name} of queue {queue} not found")).await?
         }
     };
     if response.status() != StatusCode::NOT_FOUND {
@@ -88,7 +106,7 @@ pub async fn show(state: AppState, visitor: Visitor, RawQuery(raw): RawQuery) ->
     let unstored = jobs.find_unstored(visitor.caller.queue(queue), name, &selection.id, true).await?;
     let Some(why) = unstored.wait().or(unstored.doubt) else { return Ok(response) };
     let body = html! { p { "There is nothing to show yet, because " (why) "." } };
-    Page { is_static: true, ..Page::new(Tab::Messages, selection.id, body) }.show(&state, &visitor).await
+    Page { is_static: true, ..Page::new(Tab::Messages, selection.id, body) }.show(state, visitor).await
 }
 
 fn submitted_selection(body: &[u8]) -> ApiResult<Selection> {

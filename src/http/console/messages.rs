@@ -64,6 +64,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
             span.find { (search_box(field("text"), "Search by id or payload text")) }
             input type="text" name="queue" value=(field("queue")) placeholder="Queue" aria-label="Queue";
             input type="text" name="partition" value=(field("partition")) placeholder="Partition" aria-label="Partition";
+            @if query.text("id").is_some() { input type="text" name="id" value=(field("id")) placeholder="Exact id" aria-label="Exact id"; }
             (choice("status", "Status", field("status"), &STATES))
             (choice("since", "Time range", field("since"), &PERIODS.map(|(value, shown, _)| (value, shown))))
             label { "or one hour starting at " input type="datetime-local" name="at" value=(field("at")); }
@@ -150,7 +151,7 @@ async fn messages_of(
         written: WrittenFilter { tenant, queue: name("queue")?, partition: name("partition")?, since },
         to: at.map(|at| at + TimeDelta::hours(1)),
         transaction: name("id")?,
-        text: name("text")?,
+        text: query.name("text")?.map(|text| text.trim().to_owned()),
         skips_payloads: !visitor.rights.sees_payloads,
         after: query.text("after").map(read_resume).transpose()?,
         limit: MESSAGES_MAX,
@@ -170,6 +171,7 @@ fn row(visitor: &Visitor, message: &ListedMessage, size: Option<usize>, ids: IdS
                     Some(frame) => {
                         a.cut title=(frame.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&frame.transaction_id)) "&offset=" (message.offset.0) } { (frame.transaction_id) }
                         (replay_of(frame.headers.as_deref().and_then(original_transaction_id).as_deref()))
+                        span.dim.brief { (place.queue_name) "/" (place.partition_name) }
                         span.cut.dim.mono { @match data { Some(data) => (visitor.rights.payload(|| html! { (payload::start(data, 160)) })), None => "no payload", } }
                     }
                     None => span.dim { "This message was pushed " (duration(seconds_since(message.created_at))) " ago and has since been deleted" },

@@ -245,7 +245,7 @@ pub async fn partition_table(
     has_switches: bool,
 ) -> PageResult<Html> {
     let broker = state.broker()?;
-    let places = broker.console().group_partitions(queue.id, group, text, limit).await?;
+    let places = broker.console().group_partitions(queue.id, group, text.trim(), limit).await?;
     let is_loaded = places.is_some();
     let places = places.unwrap_or_default();
     let most = places.iter().map(|place| place.lag).max().unwrap_or(0);

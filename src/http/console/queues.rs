@@ -43,7 +43,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
 
 /// Renders the list of queues. `notice` is shown at the top, and reports the result of an action.
 pub async fn queues_page(state: &AppState, visitor: &Visitor, query: &Query, notice: Html) -> PageResult {
-    let (text, from) = (query.name("text")?.unwrap_or_default(), page_offset(query));
+    let (text, from) = (query.name("text")?.unwrap_or_default().trim(), page_offset(query));
     let chosen = query.text("order").unwrap_or_default();
     let order = ORDERS.iter().find(|(name, ..)| *name == chosen).map(|(.., order)| *order).unwrap_or_default();
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);

@@ -6,6 +6,7 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::inspect::spellings::text_pattern;
 
 /// Selects one audit trail. Each tenant has its own, and one more covers the whole cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,13 +102,13 @@ impl Store {
         sqlx::query_as(
             "SELECT id, at, status, broker, subject, action, request, details FROM queen.audit_trail \
              WHERE tenant = $1 AND is_cell = $2 AND id < $3 \
-               AND strpos(lower(concat_ws(' ', subject, action, request, details)), lower($4)) > 0 \
+               AND ($4::text IS NULL OR concat_ws(' ', subject, action, request, details) ~ $4) \
              ORDER BY id DESC LIMIT $5",
         )
         .bind(tenant)
         .bind(is_cell)
         .bind(before)
-        .bind(text)
+        .bind(text_pattern(text))
         .bind(limit)
         .fetch_all(&self.pool)
         .timed("listing the audit trail")

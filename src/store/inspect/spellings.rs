@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::input::case;
+
 /// The two-character escapes of JSON: the letter after the backslash, and the character that it stands for.
 const SHORT_ESCAPES: [(u8, char); 8] = [
     (b'"', '"'),
@@ -56,22 +58,28 @@ fn code_unit_at(text: &[u8]) -> Option<(u16, &[u8])> {
     Some((u16::from_be_bytes(unit), after))
 }
 
-/// Returns the upper-case and lower-case forms of a character, except multi-character forms like `SS` for `ß`.
-fn cases(character: char) -> Vec<char> {
-    let others = [character.to_lowercase().to_string(), character.to_uppercase().to_string()];
-    let others = others.into_iter().filter_map(|other| other.parse::<char>().ok());
-    std::iter::once(character).chain(others.filter(|other| *other != character)).collect()
-}
-
 /// Builds a case-insensitive regular expression that matches `text`, either as typed or with its JSON escapes decoded.
-/// `spell` returns the alternatives that match one character. Both cases are listed explicitly, because with the C
-/// locale PostgreSQL folds the case of ASCII letters only.
+/// `spell` returns the alternatives that match one character. All cases are listed explicitly, because
+/// PostgreSQL folds case by the database's locale, and with the C locale only that of ASCII letters.
 pub fn pattern(text: &str, spell: fn(char) -> Vec<String>) -> String {
     let group =
-        |character| format!("(?:{})", cases(character).into_iter().flat_map(spell).collect::<Vec<_>>().join("|"));
+        |character| format!("(?:{})", case::forms(character).into_iter().flat_map(spell).collect::<Vec<_>>().join("|"));
     let decoded = String::from_utf8_lossy(&unescaped(text.as_bytes())).into_owned();
     let readings = std::iter::once(text).chain((decoded != text).then_some(decoded.as_str()));
     readings.map(|reading| reading.chars().map(group).collect::<String>()).collect::<Vec<_>>().join("|")
+}
+
+/// Spells a character in a PostgreSQL regular expression. Irregular forms are escaped so that a search for `i` also
+/// works in a database whose encoding has no `İ`.
+fn literal(character: char) -> String {
+    let needs_escape = character.is_ascii() || case::is_irregular(character);
+    if needs_escape { format!(r"\u{:04x}", u32::from(character)) } else { character.into() }
+}
+
+/// Builds a PostgreSQL regular expression that finds `text` in a name. It is empty if `text` is.
+pub(in crate::store) fn name_pattern(text: &str) -> String {
+    let class = |character| format!("[{}]", case::forms(character).into_iter().map(literal).collect::<String>());
+    text.chars().map(class).collect()
 }
 
 /// Builds a PostgreSQL regular expression that finds `text` in an error message, or `None` if `text` is empty. Error
@@ -84,10 +92,9 @@ pub(in crate::store) fn text_pattern(text: &str) -> Option<String> {
         }
         let digit = |digit: char| format!("[{digit}{}]", digit.to_ascii_uppercase());
         let unit = |unit: &u16| format!(r"\\u{}", format!("{unit:04x}").chars().map(digit).collect::<String>());
-        let literal = if character.is_ascii() { format!(r"\u{:04x}", u32::from(character)) } else { character.into() };
         let short = SHORT_ESCAPES.iter().filter(|(_, meant)| *meant == character);
         let short = short.map(|(letter, _)| format!(r"\\\u{letter:04x}"));
-        short.chain([literal, character.encode_utf16(&mut [0; 2]).iter().map(unit).collect()]).collect()
+        short.chain([literal(character), character.encode_utf16(&mut [0; 2]).iter().map(unit).collect()]).collect()
     };
     (!text.is_empty()).then(|| pattern(text, spell))
 }
