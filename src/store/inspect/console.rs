@@ -11,7 +11,7 @@ use crate::store::catalog::positions::{position_of, unfinished};
 use crate::store::dead_letters::reasons::{self, ReasonKey, Search, reason_start};
 use crate::store::dead_letters::{letters_in, original_id};
 use crate::store::error::{StoreResult, Timed};
-use crate::store::inspect::spellings::text_pattern;
+use crate::store::inspect::spellings::{name_pattern, text_pattern};
 use crate::store::inspect::waits::limited_cursor;
 use crate::store::{Store, optional_name};
 
@@ -162,7 +162,7 @@ macro_rules! ranked {
             "SELECT ",
             ranked_columns!(),
             " FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-             WHERE q.tenant = $1 AND ($2 = '' OR position($2 IN lower(q.name)) > 0) ORDER BY ",
+             WHERE q.tenant = $1 AND ($2 = '' OR q.name ~ $2) ORDER BY ",
             $order,
             " LIMIT $3 OFFSET $4"
         )
@@ -225,7 +225,7 @@ impl Store {
         };
         sqlx::query_as(sql)
             .bind(tenant.0)
-            .bind(text.to_lowercase())
+            .bind(name_pattern(text))
             .bind(limit)
             .bind(offset)
             .fetch_all(&self.pool)
@@ -325,7 +325,7 @@ impl Store {
             " c ON true \
                    CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), p.log_start - 1) AS committed, c.group_id) w \
                    WHERE p.queue_id = $1 AND CASE WHEN $3 = '' THEN p.last_offset > w.committed OR c.paused_until > statement_timestamp() \
-                     ELSE position($3 IN lower(p.name)) > 0 END \
+                     ELSE p.name ~ $3 END \
                    ORDER BY c.paused_until = 'infinity' IS TRUE DESC, stuck_deliveries DESC, lag DESC, p.name LIMIT $4) x \
              LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE x.lag > 0 AND s.partition_id = x.id \
                AND s.base_offset <= x.committed + 1 ORDER BY s.base_offset DESC LIMIT 1) s ON true \
@@ -340,7 +340,7 @@ impl Store {
         ))
         .bind(queue.0)
         .bind(group)
-        .bind(text.to_lowercase())
+        .bind(name_pattern(text))
         .bind(limit)
         .bind(crate::store::pop::claims::STUCK_DELIVERIES)
         .fetch_all(&self.pool)
