@@ -12,6 +12,7 @@ pub mod new_letters;
 pub mod trends;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -85,12 +86,14 @@ struct Caches {
     searches: ResultCache<Search, Arc<MessageList>>,
     previews: ResultCache<Seek, Option<SeekPreview>>,
     summaries: ResultCache<QueueName, Option<QueueSummary>>,
-    letters: ResultCache<(LetterSelection, i64), Vec<LetterLine>>,
+    letters: ResultCache<(LetterSelection, i64, i64), Vec<LetterLine>>,
     minutes: ResultCache<(TenantId, Vec<String>, TimeDelta), QueueMinutes>,
     broker_minutes: ResultCache<(DateTime<Utc>, TimeDelta), Vec<BrokerPoint>>,
     trends: ResultCache<TrendQuery, Arc<Trends>>,
     new_letters: ResultCache<TenantId, Arc<[NewLetters]>>,
     database: ResultCache<(), Arc<DatabaseReport>>,
+    /// The latest time that was passed to [`Console::forget_before`], in microseconds.
+    forgotten_before: Arc<AtomicI64>,
 }
 
 impl Console {
@@ -285,11 +288,24 @@ impl Console {
         Ok(self.caches.summaries.get_or_refresh(&name.to_owned(), QUERY_WAIT, find).await?.flatten())
     }
 
-    /// Returns the newest dead letters that match `choice`.
-    pub async fn newest_letters(&self, choice: &LetterSelection, limit: i64) -> BrokerResult<Option<Vec<LetterLine>>> {
+    /// Returns one page of the dead letters that match `choice`, newest first.
+    pub async fn newest_letters(
+        &self,
+        choice: &LetterSelection,
+        limit: i64,
+        offset: i64,
+    ) -> BrokerResult<Option<Vec<LetterLine>>> {
         let (letters, asked) = (self.dead_letters.clone(), choice.clone());
-        let find = async move { letters.newest_of(&asked, limit).await };
-        self.caches.letters.get_or_refresh(&(choice.clone(), limit), QUERY_WAIT, find).await
+        let find = async move { letters.page_of(&asked, limit, offset).await };
+        self.caches.letters.get_or_refresh(&(choice.clone(), limit, offset), QUERY_WAIT, find).await
+    }
+
+    /// Clears the cached results once for a change that a background job, on any broker, has completed at this time.
+    pub fn forget_before(&self, change: DateTime<Utc>) {
+        let change = change.timestamp_micros();
+        if self.caches.forgotten_before.fetch_max(change, Ordering::Relaxed) < change {
+            self.forget();
+        }
     }
 
     /// Clears the cached results, so that an operator who has just made a change sees its effect.

@@ -1,10 +1,11 @@
 //! The page `/console/dead-letters`. It groups the dead letters of all queues by cause (similar error message), and
 //! starts background jobs that replay or delete them.
 
+mod letters;
 pub(super) mod preview;
 
 use axum::extract::RawQuery;
-use chrono::{DurationRound, TimeDelta, Utc};
+use chrono::{DateTime, DurationRound, SecondsFormat, TimeDelta, Utc};
 use maud::{Html, html};
 use serde_json::json;
 use uuid::Uuid;
@@ -14,21 +15,22 @@ use super::frame::{PageResult, Tab, Visitor};
 use super::graph::bars;
 use super::letter_jobs;
 use super::page::Page;
-use super::problems::{group_name, row_id};
-use super::queues::choice;
-use super::text::{count, counted, curl, escaped, link, moment, replay_of, search_box};
-use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelection, SAMPLE};
+use super::problems::group_name;
+use super::queues::{choice, page_offset};
+use super::text::{count, counted, curl, link, moment, search_box};
+use crate::broker::admin::dead_letters::causes::{Cause, LetterSelection, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobSpec};
 use crate::broker::error::BrokerError;
+use crate::broker::problems::DEFAULT_GROUP_LABEL;
 use crate::http::admin::dead_letters::empty_filter;
 use crate::http::admin::letter_jobs::job_id;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
-use crate::http::request::extract::{Query, check_name, every};
+use crate::http::request::extract::{Query, check_name, every, instant_of};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
-use crate::ids::PartitionId;
+use crate::ids::QUEUE_MODE_GROUP;
 
 pub const ROUTES: &[Route] = &[
     route!(get "/console/dead-letters" ReadOnly Tenant "Show dead letters grouped by cause" => show).page(),
@@ -37,8 +39,8 @@ pub const ROUTES: &[Route] = &[
     route!(post "/console/cancel-job" ReadWrite Tenant "Cancel a bulk operation on dead letters" => cancel).page(),
 ];
 
-/// The maximum number of dead letters that the page lists one by one.
-const LINES_MAX: i64 = 20;
+/// A dead letter that is dated further ahead than this was written under a wrong clock.
+const CLOCK_TOLERANCE: TimeDelta = TimeDelta::minutes(5);
 /// For each error message in the list, the page names at most this many (queue, consumer group) pairs.
 const SOURCES_MAX: usize = 2;
 const PERIODS: [(&str, &str, i64); 4] =
@@ -53,6 +55,40 @@ struct Selection {
     since: String,
     to: String,
     only_failed_group: bool,
+    /// The index of the first dead letter in the list.
+    from: i64,
+    /// What the submitted button or question has counted.
+    limit: Limit,
+}
+
+/// Keeps a replay or deletion to the dead letters that the user was shown.
+#[derive(Clone, Copy, Default)]
+struct Limit {
+    /// Dead letters from this time on were not counted, and are left alone.
+    cutoff: Option<DateTime<Utc>>,
+    /// The count, unless it was only a lower bound. It catches dead letters that are stored late, with an earlier time.
+    shown: Option<i64>,
+}
+
+/// The dead letters that a button or question names.
+struct Tally {
+    letters: i64,
+    limit: Limit,
+}
+
+impl Tally {
+    /// The words that precede the count.
+    fn bound(&self) -> &'static str {
+        if self.limit.shown.is_some() { "" } else { "at least " }
+    }
+}
+
+fn sum<'a>(causes: impl IntoIterator<Item = &'a Cause>) -> i64 {
+    causes.into_iter().map(|cause| cause.letters).sum()
+}
+
+fn exact_time(at: DateTime<Utc>) -> String {
+    at.to_rfc3339_opts(SecondsFormat::Micros, true)
 }
 
 impl Selection {
@@ -74,7 +110,9 @@ impl Selection {
             choice: LetterSelection {
                 tenant: visitor.caller.tenant,
                 queue: query.name("queue")?.map(str::to_owned),
-                group: query.name("group")?.map(str::to_owned),
+                group: query
+                    .name("group")?
+                    .map(|name| if name == DEFAULT_GROUP_LABEL { QUEUE_MODE_GROUP } else { name }.to_owned()),
                 partition: query.name("partition")?.map(str::to_owned),
                 since: (hours > 0).then(|| now - TimeDelta::hours(hours)),
                 before: None,
@@ -84,6 +122,8 @@ impl Selection {
             since: since.to_owned(),
             to: to.to_owned(),
             only_failed_group: query.boolean("onlyFailedGroup")?.unwrap_or(true),
+            from: page_offset(&query).min(SAMPLE),
+            limit: Limit { cutoff: instant_of(&query, "cutoff")?, shown: query.integer("shown")? },
         })
     }
 
@@ -92,14 +132,63 @@ impl Selection {
         LetterSelection { causes: Vec::new(), ..self.choice.clone() }
     }
 
+    /// Returns the filters that apply before the newest [`SAMPLE`] dead letters are taken.
+    fn sampled(&self) -> LetterSelection {
+        LetterSelection { text: String::new(), ..self.without_causes() }
+    }
+
+    /// Returns the selection of the submitted button or question.
+    fn counted(&self) -> LetterSelection {
+        LetterSelection { before: self.limit.cutoff, ..self.choice.clone() }
+    }
+
     /// Counts the dead letters to replay or delete: the individually ticked ones, or else all that belong to `causes`.
-    fn total<'a>(&self, causes: impl Iterator<Item = &'a Cause>) -> i64 {
-        let all: i64 = causes.map(|cause| cause.letters).sum();
-        if self.letters.is_empty() { all } else { all.min(self.letters.len() as i64) }
+    /// `is_sample` says that older dead letters may match too.
+    fn tally(&self, causes: &[&Cause], is_sample: bool) -> Tally {
+        let letters = sum(causes.iter().copied());
+        if !self.letters.is_empty() {
+            let letters = self.letters.len() as i64;
+            return Tally { letters, limit: Limit { cutoff: None, shown: Some(letters) } };
+        }
+        let newest = causes.iter().map(|cause| cause.latest).max().filter(|at| *at < Utc::now() + CLOCK_TOLERANCE);
+        let cutoff = newest.map(|at| at + TimeDelta::microseconds(1));
+        Tally { letters, limit: Limit { cutoff, shown: (!is_sample).then_some(letters) } }
+    }
+
+    /// Counts the submitted selection in the database.
+    async fn recount(&self, state: &AppState) -> PageResult<Tally> {
+        let (letters, sampled) = (state.broker()?.dead_letters(), self.sampled());
+        let is_sample =
+            sum(&letters.causes(&LetterSelection { before: self.limit.cutoff, ..sampled }).await?) >= SAMPLE;
+        let causes = letters.causes(&self.counted()).await?;
+        Ok(self.tally(&Vec::from_iter(&causes), is_sample))
+    }
+
+    /// Whether more dead letters match than the submitted button or question has named.
+    async fn has_grown(&self, state: &AppState) -> PageResult<bool> {
+        let Some(shown) = self.limit.shown.filter(|_| self.letters.is_empty()) else { return Ok(false) };
+        Ok(sum(&state.broker()?.dead_letters().causes(&self.counted()).await?) > shown)
+    }
+
+    /// Returns the address of the list that starts at the index `from`, without the ticked dead letters.
+    fn address(&self, from: i64) -> String {
+        let from = if from > 0 { from.to_string() } else { String::new() };
+        let mut fields = vec![
+            ("text", self.choice.text.as_str()),
+            ("queue", self.choice.queue.as_deref().unwrap_or_default()),
+            ("group", self.choice.group.as_deref().unwrap_or_default()),
+            ("partition", self.choice.partition.as_deref().unwrap_or_default()),
+            ("since", self.since.as_str()),
+            ("to", self.to.as_str()),
+            ("onlyFailedGroup", if self.only_failed_group { "" } else { "false" }),
+            ("from", from.as_str()),
+        ];
+        fields.extend(self.choice.causes.iter().map(|key| ("cause", key.as_str())));
+        link("dead-letters", &fields)
     }
 
     /// Returns the JSON body that replays or deletes this selection through the HTTP API, for the page's curl example.
-    fn body(&self, action: JobAction) -> String {
+    fn body(&self, action: JobAction, limit: Limit) -> String {
         let mut body = if self.choice.causes.is_empty() { json!({}) } else { json!({ "causes": self.choice.causes }) };
         for (name, value) in [
             ("queue", self.choice.queue.as_deref()),
@@ -114,6 +203,9 @@ impl Selection {
         }
         if let Some(since) = self.choice.since {
             body["since"] = crate::http::json::instant(since).into();
+        }
+        if let Some(cutoff) = limit.cutoff {
+            body["before"] = exact_time(cutoff).into();
         }
         if !self.letters.is_empty() {
             body["ids"] = json!(self.letters);
@@ -134,11 +226,13 @@ impl Selection {
     }
 
     /// Hidden inputs that submit this selection with the form whose id is `form`.
-    fn hidden(&self, form: &str) -> Html {
+    fn hidden(&self, form: &str, limit: Limit) -> Html {
         let of_name = |name: &Option<String>| name.clone().unwrap_or_default();
         html! {
             @for cause in &self.choice.causes { input type="hidden" name="cause" value=(cause) form=(form); }
             @for letter in &self.letters { input type="hidden" name="letter" value=(letter) form=(form); }
+            @if let Some(cutoff) = limit.cutoff { input type="hidden" name="cutoff" value=(exact_time(cutoff)) form=(form); }
+            @if let Some(shown) = limit.shown { input type="hidden" name="shown" value=(shown) form=(form); }
             input type="hidden" name="text" value=(self.choice.text) form=(form);
             input type="hidden" name="since" value=(self.since) form=(form);
             input type="hidden" name="to" value=(self.to) form=(form);
@@ -151,7 +245,16 @@ impl Selection {
 }
 
 pub async fn show(state: AppState, visitor: Visitor, RawQuery(raw): RawQuery) -> PageResult {
-    let selection = Selection::read(raw.as_deref(), &visitor)?;
+    let mut selection = Selection::read(raw.as_deref(), &visitor)?;
+    selection.choice.text = selection.choice.text.trim().to_owned();
+    // Spaces around a name usually come from pasting, but can be part of it.
+    let trimmed =
+        selection.choice.partition.as_deref().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned);
+    if trimmed != selection.choice.partition
+        && state.broker()?.dead_letters().causes(&selection.sampled()).await?.is_empty()
+    {
+        selection.choice.partition = trimmed;
+    }
     page(&state, &visitor, &selection, html! {}).await
 }
 
@@ -161,23 +264,30 @@ pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
         let why = html! { p.note role="alert" { span.state.bad { "Dead letters cannot be replayed while push maintenance is on." } } };
         return page(&state, &visitor, &selection, why).await.map(nothing_done);
     }
+    if selection.has_grown(&state).await? {
+        state.broker()?.console().forget();
+        let why = html! { p.note role="alert" { span.state.warn { "Nothing was replayed, because more dead letters match now. Check the new count." } } };
+        return page(&state, &visitor, &selection, why).await.map(nothing_done);
+    }
     begin(&state, &visitor, &selection, JobAction::Replay).await
 }
 
 /// Deletes the selected dead letters. This is irreversible, so without `sure=1` it only returns a confirmation form.
 pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let selection = submitted_selection(&body, &visitor)?;
-    if !std::str::from_utf8(&body).is_ok_and(|text| text.split('&').any(|pair| pair == "sure=1")) {
-        let causes = state.broker()?.dead_letters().causes(&selection.choice).await?;
-        let total = selection.total(causes.iter());
+    let is_sure = std::str::from_utf8(&body).is_ok_and(|text| text.split('&').any(|pair| pair == "sure=1"));
+    if !is_sure || selection.has_grown(&state).await? {
+        let tally = selection.recount(&state).await?;
+        let amount = format!("{}{}", tally.bound(), counted(tally.letters, "dead letter"));
         let question = html! {
             form.outcome #outcome method="post" action="delete-letters" {
-                h2 { "Permanently delete " (counted(total, "dead letter")) (preview::scope(&selection)) "?" }
+                h2 { "Permanently delete " (amount) (preview::scope(&selection)) "?" }
+                @if is_sure { p.state.warn role="alert" { "Nothing was deleted, because more dead letters match now." } }
                 p { "Deleting dead letters cannot be undone. Retention may already have removed the original messages from the queue." }
-                @if selection.letters.is_empty() { p.dim { "This count covers only the newest " (count(SAMPLE)) " dead letters. Older dead letters that match your selection are also deleted." } }
-                (selection.hidden("outcome"))
-                div { (curl("deletion", &visitor.endpoint, "POST", "api/v1/dlq/delete", Some(&selection.body(JobAction::Delete)))) }
-                div.acts { button.go name="sure" value="1" { "Delete " (counted(total, "dead letter")) } a href="dead-letters" { "Cancel" } }
+                @if tally.limit.shown.is_none() { p { "This count covers only the newest " (count(SAMPLE)) " dead letters. Older dead letters that match your selection are also deleted." } }
+                (selection.hidden("outcome", tally.limit))
+                div { (curl("deletion", &visitor.endpoint, "POST", "api/v1/dlq/delete", Some(&selection.body(JobAction::Delete, tally.limit)))) }
+                div.acts { button.go name="sure" value="1" { "Delete " (amount) } a href=(selection.address(0)) { "Cancel" } }
             }
         };
         return page(&state, &visitor, &selection, question).await.map(nothing_done);
@@ -208,7 +318,7 @@ async fn begin(state: &AppState, visitor: &Visitor, selection: &Selection, actio
     let only_failed_group = Some(selection.only_failed_group && action == JobAction::Replay);
     let order = JobSpec {
         action,
-        choice: selection.choice.clone(),
+        choice: selection.counted(),
         letters: selection.letters.clone(),
         to_queue,
         only_failed_group,
@@ -239,8 +349,10 @@ pub async fn cancel(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
 async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Html) -> PageResult {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
     let jobs = broker.letter_jobs().list(tenant).await?;
-    if jobs.iter().any(|job| job.ended_at.is_some_and(|at| Utc::now() - at < TimeDelta::seconds(2))) {
-        broker.console().forget();
+    // An end that a wrong clock has dated ahead would hide all later ones.
+    let ends = jobs.iter().filter_map(|job| job.ended_at).filter(|at| *at < Utc::now() + CLOCK_TOLERANCE);
+    if let Some(end) = ends.max() {
+        broker.console().forget_before(end);
     }
     let causes = broker.console().causes(&selection.without_causes()).await?;
     let is_loaded = causes.is_some();
@@ -259,11 +371,16 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let lines = if picked.is_empty() {
         Some(Vec::new())
     } else {
-        broker.console().newest_letters(&selection.choice, LINES_MAX).await?
+        broker.console().newest_letters(&selection.choice, letters::LINES_MAX + 1, selection.from).await?
     };
     let total = broker.console().overview(tenant).await?.map(|totals| totals.dead_letters);
     let title = total.map_or("Dead letters".to_owned(), |total| counted(total, "dead letter"));
-    let seen: i64 = causes.iter().map(|cause| cause.letters).sum();
+    let sample = broker.console().causes(&selection.sampled()).await?;
+    let is_sample = sample.as_ref().map_or(total.unwrap_or(0), |causes| sum(causes.iter())) >= SAMPLE;
+    let tally = (!picked.is_empty()).then(|| selection.tally(&picked, is_sample));
+    let is_unlisted = |key: &&String| is_loaded && causes.iter().all(|cause| cause.key != **key);
+    let group =
+        selection.choice.group.as_deref().map(|name| if name == QUEUE_MODE_GROUP { DEFAULT_GROUP_LABEL } else { name });
     let mut options = vec![("", "All queues")];
     options.extend(queues.iter().map(|queue| (queue.as_str(), queue.as_str())));
     let body = html! {
@@ -274,9 +391,9 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 div.filters {
                     span.find { (search_box(&selection.choice.text, "Filter by error message")) }
                     (choice("queue", "Queue", selection.choice.queue.as_deref().unwrap_or_default(), &options))
+                    input type="text" name="group" value=[group] placeholder="Consumer group" aria-label="Consumer group";
                     input type="text" name="partition" value=[&selection.choice.partition] placeholder="Partition" aria-label="Partition";
                     (choice("since", "Time range", &selection.since, &PERIODS.map(|(value, shown, _)| (value, shown))))
-                    @if let Some(group) = &selection.choice.group { input type="hidden" name="group" value=(group); }
                     noscript { button { "Apply filters" } }
                 }
                 table {
@@ -284,10 +401,13 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                         th { input type="checkbox" data-all aria-label="Select all listed causes"; }
                         th.fill { "Cause" } th.r2 { "Last 24 h" } th.n.r2 { "Last failure" } th.n { "Messages" }
                     } }
-                    tbody #causes data-live { @for cause in causes.iter() { (row(cause, selection.has(cause))) } }
+                    tbody #causes data-live {
+                        @for cause in causes.iter() { (row(cause, selection.has(cause))) }
+                        @for key in selection.choice.causes.iter().filter(is_unlisted) { (letters::unlisted("cause", key, "has no dead letters that match the filters")) }
+                    }
                 }
                 p.more #seen data-live {
-                    @if total.is_none() || lines.is_none() || everything.is_none() { span data-soon {} }
+                    @if total.is_none() || lines.is_none() || everything.is_none() || sample.is_none() { span data-soon {} }
                     @if !is_loaded { span data-soon { "Counting dead letters…" } }
                     @else if causes.is_empty() { "No dead letters" @if selection.choice != (LetterSelection { tenant, ..LetterSelection::default() }) { " match these filters" } "."
                         @if !selection.choice.text.is_empty() {
@@ -297,17 +417,17 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                     }
                     @else {
                         (counted(causes.len() as i64, "cause")) ". Error messages that differ only in numbers, ids or dates are grouped as one cause."
-                        @if seen >= SAMPLE || total > Some(SAMPLE) { " The counts cover only the newest " (count(SAMPLE)) " dead letters, but replaying or deleting also affects older ones that match." }
+                        @if is_sample { " The counts cover only the newest " (count(SAMPLE)) " dead letters, but replaying or deleting also affects older ones that match." }
                     }
                 }
-                (letters(state, selection, lines.as_deref().unwrap_or_default())?)
+                (letters::list(state, selection, lines.as_deref().filter(|_| is_loaded))?)
             }
             aside.panel #act {
-                div #plan data-live { (preview::plan(state, visitor, selection, &picked).await?) }
+                div #plan data-live { (preview::plan(state, visitor, selection, &picked, tally.as_ref()).await?) }
                 label { input type="radio" name="onlyFailedGroup" value="true" checked[selection.only_failed_group]; "Only for the consumer group that failed" }
                 label { input type="radio" name="onlyFailedGroup" value="false" checked[!selection.only_failed_group]; "For all consumer groups" }
                 label { "Replay into queue " input type="text" name="to" value=(selection.to) placeholder="Original queue" aria-label="Replay into queue"; }
-                div #acts data-live { (action_buttons(visitor, selection, &picked)) }
+                div #acts data-live { @if let Some(tally) = &tally { (action_buttons(visitor, selection, tally)) } }
             }
         }
         // The Replay and Delete buttons submit this separate form, which holds exactly the previewed selection. It also
@@ -343,50 +463,14 @@ fn row(cause: &Cause, is_picked: bool) -> Html {
     }
 }
 
-fn action_buttons(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Html {
-    let total = selection.total(picked.iter().copied());
-    if total == 0 {
-        return html! {};
-    }
+fn action_buttons(visitor: &Visitor, selection: &Selection, tally: &Tally) -> Html {
+    let amount = format!("{}{}", tally.bound(), count(tally.letters));
     html! {
         div.acts {
-            (selection.hidden("planned"))
-            @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
-            @if visitor.rights.may("delete-letters") { button form="planned" formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
+            (selection.hidden("planned", tally.limit))
+            @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" { "Replay " (amount) } }
+            @if visitor.rights.may("delete-letters") { button form="planned" formmethod="post" formaction="delete-letters" { "Delete " (amount) "…" } }
         }
-        (curl("line", &visitor.endpoint, "POST", "api/v1/dlq/replay", Some(&selection.body(JobAction::Replay))))
+        (curl("line", &visitor.endpoint, "POST", "api/v1/dlq/replay", Some(&selection.body(JobAction::Replay, tally.limit))))
     }
-}
-
-fn letters(state: &AppState, selection: &Selection, lines: &[LetterLine]) -> PageResult<Html> {
-    let ids = state.broker()?.ids();
-    Ok(html! {
-        section.table #letters data-live {
-            @if !lines.is_empty() {
-                div.bar { h2 { "Newest selected dead letters" } span.dim { "Select rows to replay or delete only those messages." } }
-                table {
-                    thead { tr { th { span.said { "Select" } } th.fill { "Message" } th.r2 { "Partition" } th.r3 { "Group" } th.n.r3 { "Retries" } th.n { "Failed at" } } }
-                    tbody {
-                        @for line in lines {
-                            @let partition = ids.partition(PartitionId(line.partition_id)).to_string();
-                            tr id={ "l-" (row_id(&[&line.id.to_string()])) } {
-                                td { input type="checkbox" id=(line.id) name="letter" value=(line.id) checked[selection.letters.contains(&line.id)] aria-label={ "Select " (line.transaction_id) }; }
-                                td.fill {
-                                    a.cut title=(line.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&line.transaction_id)) } {
-                                        (line.transaction_id)
-                                    }
-                                    (replay_of(line.original_id.as_deref()))
-                                    span.cut.dim.mono title=(line.reason) { (line.reason) }
-                                }
-                                td.r2 { a.cut.narrow title="Select the dead letters of this partition" href=(link("dead-letters", &[("queue", &line.queue_name), ("partition", &line.partition_name)])) { (line.queue_name) "/" (line.partition_name) } }
-                                td.r3 { (group_name(&line.group_name)) }
-                                td.n.r3 { (count(i64::from(line.retry_count))) }
-                                td.n { (moment(line.failed_at)) }
-                            }
-                        }
-                    }
-                }
-            }
-        }
-    })
 }

@@ -459,7 +459,7 @@ impl Store {
         &self,
         filter: &ReasonFilter,
         reasons: &[String],
-        limit: i64,
+        (limit, offset): (i64, i64),
     ) -> StoreResult<Vec<LetterLine>> {
         sqlx::query_as(letters_like!(
             concat!(
@@ -469,7 +469,7 @@ impl Store {
                 original_id!()
             ),
             "AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) AND d.failed_at < coalesce($10::timestamptz, 'infinity') \
-             ORDER BY d.failed_at DESC, d.id DESC LIMIT $7"
+             ORDER BY d.failed_at DESC, d.id DESC LIMIT $7 OFFSET $11"
         ))
         .bind(filter.tenant.0)
         .bind(filter.queue.map(|queue| queue.0))
@@ -481,6 +481,7 @@ impl Store {
         .bind(text_pattern(&filter.text).map(|pattern| reasons::or_sealed(&pattern)))
         .bind(&filter.partitions)
         .bind(filter.before)
+        .bind(offset)
         .fetch_all(&self.pool)
         .timed("listing dead letters")
         .await

@@ -49,7 +49,8 @@ async fn every_shell_line_is_plain_ascii_and_sends_the_stored_text() {
     assert_eq!(lines[0].1, json!({"items": [{"queue": text, "partition": text, "payload": [text]}]}));
     let filters = format!("cause={}&queue={name}&group={name}&text={name}", cause.as_str().unwrap());
     let lines = shell_lines(&client, &format!("dead-letters?{filters}")).await;
-    let job = json!({"causes": [cause], "queue": text, "consumerGroup": text, "text": text, "onlyFailedGroup": true});
+    let before = lines[0].1["before"].as_str().unwrap();
+    let job = json!({"causes": [cause], "before": before, "queue": text, "consumerGroup": text, "text": text, "onlyFailedGroup": true});
     assert_eq!(lines[0].1, job);
     let lines = shell_lines(&client, &format!("message?partition={partition}&id=retry")).await;
     assert!(lines[0].0.ends_with("/retry/retry") && lines[1].0.ends_with(&format!("{partition}/retry")), "{lines:?}");

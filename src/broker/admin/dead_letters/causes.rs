@@ -93,8 +93,13 @@ impl DeadLetters {
 
     /// Returns the newest dead letters that match `choice`.
     pub async fn newest_of(&self, choice: &LetterSelection, limit: i64) -> BrokerResult<Vec<LetterLine>> {
+        self.page_of(choice, limit, 0).await
+    }
+
+    /// Like [`Self::newest_of`], without the first `offset` dead letters.
+    pub async fn page_of(&self, choice: &LetterSelection, limit: i64, offset: i64) -> BrokerResult<Vec<LetterLine>> {
         let Some((filter, reasons)) = self.reasons_of(choice).await? else { return Ok(Vec::new()) };
-        let mut lines = self.store.newest_with_reasons(&filter, &reasons, limit).await?;
+        let mut lines = self.store.newest_with_reasons(&filter, &reasons, (limit, offset)).await?;
         for line in &mut lines {
             open_start(&self.encryption, choice.tenant, &mut line.reason, REASON_CHARS as usize);
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Html, html};
 
-use super::Selection;
+use super::{Selection, Tally};
 use crate::broker::admin::dead_letters::causes::Cause;
 use crate::http::console::frame::{PageResult, Visitor};
 use crate::http::console::problems::group_name;
@@ -21,13 +21,13 @@ pub(super) async fn plan(
     visitor: &Visitor,
     selection: &Selection,
     picked: &[&Cause],
+    tally: Option<&Tally>,
 ) -> PageResult<Html> {
-    let total = selection.total(picked.iter().copied());
-    if total == 0 {
+    let Some(tally) = tally else {
         return Ok(
             html! { p.dim { "Select one or more causes in the list to replay or delete their dead letters. To select all of one partition, enter its name." } },
         );
-    }
+    };
     let groups = state.broker()?.console().groups(visitor.caller.tenant).await?;
     // Maps each destination queue of the replay to the consumer groups that failed to process the messages.
     let mut failed: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -35,7 +35,7 @@ pub(super) async fn plan(
         failed.entry(if selection.to.is_empty() { queue } else { &selection.to }).or_default().insert(group);
     }
     Ok(html! {
-        h2 { "Replay " (counted(total, "dead letter")) (scope(selection)) }
+        h2 { "Replay " (tally.bound()) (counted(tally.letters, "dead letter")) (scope(selection)) }
         ul {
             li { "Replayed messages are removed from the dead-letter queue and appended to their partitions in their original order." }
             @if let Some(groups) = &groups {
