@@ -51,6 +51,26 @@ fn is_needed(out: &Out, confirm: Confirm) -> bool {
         }
 }
 
+/// Follows a question that has named the fields `counts` of `shown`. If `recount` finds that one of them has grown while
+/// the user was deciding, it asks again. A busy queue never stops growing, so the second question covers later arrivals.
+pub async fn ask_again_if_more(
+    out: &Out,
+    confirm: Confirm,
+    shown: &Value,
+    counts: &[&str],
+    recount: impl Future<Output = CliResult<Value>>,
+    action: impl FnOnce(&Value) -> String,
+) -> CliResult {
+    if !is_needed(out, confirm) {
+        return Ok(());
+    }
+    let current = recount.await?;
+    if counts.iter().all(|field| current[field].as_i64() <= shown[field].as_i64()) {
+        return Ok(());
+    }
+    ask(out, confirm, &format!("More has arrived. Still {}, including whatever else arrives now?", action(&current)))
+}
+
 /// Asks a yes/no question if `confirm` requires it and `--yes` was not passed. Fails if the user does not agree.
 pub fn ask(out: &Out, confirm: Confirm, question: &str) -> CliResult {
     if !is_needed(out, confirm) {
