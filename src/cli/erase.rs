@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 use serde_json::Value;
 
 use super::client::{Broker, escaped};
-use super::confirm::{Confirm, DryRun};
+use super::confirm::{Confirm, DryRun, ask_again_if_more};
 use super::names::{self, queue_path};
 use super::output::{CliResult, Failure, Out, count, shell_word};
 use crate::broker::problems::group_argument;
@@ -43,10 +43,16 @@ impl Erase {
             }
             preview => preview?,
         };
-        let action =
-            format!("{verb} queue {}, permanently deleting {}", shell_word(&self.queue), self.summary(&preview));
-        if !self.dry_run.allows(out, Confirm::Always, &action, preview)? {
+        let action = |preview: &Value| {
+            format!("{verb} queue {}, permanently deleting {}", shell_word(&self.queue), self.summary(preview))
+        };
+        if !self.dry_run.allows(out, Confirm::Always, &action(&preview), preview.clone())? {
             return Ok(());
+        }
+        // A truncated preview has only named lower bounds.
+        if preview["truncated"] != true {
+            let counts = ["messages", "deadLetters", "timers"];
+            ask_again_if_more(out, Confirm::Always, &preview, &counts, broker.delete(&preview_path), action).await?;
         }
         let mut result = broker.delete(&path).await?;
         while result["complete"] == false {

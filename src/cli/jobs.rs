@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
-use super::confirm::{Confirm, DryRun};
+use super::confirm::{Confirm, DryRun, ask_again_if_more};
 use super::keys::text_of;
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
@@ -127,11 +127,13 @@ impl GroupJobs {
             broker.post(&path, &body).await.map_err(|failure| with_hint(failure, self.partition.as_deref()))?;
         let (group, queue) = (text_of(&entry["name"]), text_of(&entry["queueName"]));
         let group = group_argument(&group);
-        let action = format!("{verb} {} of consumer group {group} on queue {queue}", jobs(&preview["jobs"]));
+        let action =
+            |preview: &Value| format!("{verb} {} of consumer group {group} on queue {queue}", jobs(&preview["jobs"]));
         let confirm = if self.all && (self.dead_letter || self.running) { Confirm::Always } else { Confirm::Never };
-        if !dry_run.allows(out, confirm, &action, preview)? {
+        if !dry_run.allows(out, confirm, &action(&preview), preview.clone())? {
             return Ok(());
         }
+        ask_again_if_more(out, confirm, &preview, &["jobs"], broker.post(&path, &body), action).await?;
         body["dryRun"] = false.into();
         let result = broker.post(&path, &body).await?;
         let done =

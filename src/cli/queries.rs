@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
-use super::confirm::{Confirm, DryRun};
+use super::confirm::{Confirm, DryRun, ask_again_if_more};
 use super::names::items;
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
 use crate::input::size;
@@ -24,20 +24,28 @@ async fn page(broker: &Broker, from: &str) -> CliResult<Value> {
     broker.get(&format!("{PATH}{}", query(&[("from", Some(from))]))).await
 }
 
+async fn find(broker: &Broker, name: &str) -> CliResult<Value> {
+    let found = page(broker, name).await?["queries"][0].clone();
+    if found["name"] != name {
+        return Err(Failure::Failed(format!(
+            "Stream query not found: {name}. To list the queries, run regent queries."
+        )));
+    }
+    Ok(found)
+}
+
 impl Queries {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let Some(name) = self.delete.as_deref() else { return list(broker, out).await };
-        let found = page(broker, name).await?["queries"][0].clone();
-        if found["name"] != name {
-            return Err(Failure::Failed(format!(
-                "Stream query not found: {name}. To list the queries, run regent queries."
-            )));
-        }
-        let (shown, keys) = (shell_word(name), count(&found["keys"]));
-        let action = format!("permanently delete stream query {shown} with {keys} state keys and its consumer group");
-        if !self.dry_run.allows(out, Confirm::Always, &action, found)? {
+        let found = find(broker, name).await?;
+        let action = |query: &Value| {
+            let (shown, keys) = (shell_word(name), count(&query["keys"]));
+            format!("permanently delete stream query {shown} with {keys} state keys and its consumer group")
+        };
+        if !self.dry_run.allows(out, Confirm::Always, &action(&found), found.clone())? {
             return Ok(());
         }
+        ask_again_if_more(out, Confirm::Always, &found, &["keys"], find(broker, name), action).await?;
         out.print_result(&broker.delete(&format!("{PATH}/{}", escaped(name))).await?, |out| out.line("Deleted."))
     }
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 
 use super::client::Broker;
-use super::confirm::{Confirm, DryRun};
+use super::confirm::{Confirm, DryRun, ask_again_if_more};
 use super::listings::{show_groups, wait_causes};
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
@@ -17,6 +17,7 @@ use super::validate;
 use super::values::assignment;
 use crate::broker::inspect::history;
 use crate::broker::problems::group_argument;
+use crate::http::console::options::indirect_losses;
 use crate::http::json::explain;
 use crate::input::duration::{self, Unit};
 use crate::input::{size, text};
@@ -113,26 +114,33 @@ impl Queue {
         }
     }
 
-    async fn remove(&self, broker: &Broker, out: &mut Out) -> CliResult {
+    /// Counts what the queue's deletion would destroy.
+    async fn contents(&self, broker: &Broker) -> CliResult<Value> {
         // An empty name cannot be part of a URL path.
-        let (totals, path) = if self.name.is_empty() {
+        let totals = if self.name.is_empty() {
             let queue = names::all_queues(broker).await?.into_iter().find(|queue| queue["name"] == "");
             let queue = queue.ok_or_else(|| Failure::Failed("Queue not found: the name is empty.".to_owned()))?;
-            (queue["messages"].clone(), "/api/v1/resources/queues?name=".to_owned())
+            queue["messages"].clone()
         } else {
-            (names::existing_queue(broker, &self.name).await?["totals"].clone(), queue_path(&self.name)?)
+            names::existing_queue(broker, &self.name).await?["totals"].clone()
         };
-        let (stored, letters) = (&totals["total"], &totals["deadLetter"]);
-        let action = format!(
-            "permanently delete queue {} with {} messages and {} dead letters",
-            shell_word(&self.name),
-            count(stored),
-            count(letters)
-        );
-        let facts = json!({"queue": self.name, "messages": stored, "deadLetters": letters});
-        if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
+        Ok(json!({"queue": self.name, "messages": totals["total"], "deadLetters": totals["deadLetter"]}))
+    }
+
+    async fn remove(&self, broker: &Broker, out: &mut Out) -> CliResult {
+        let shown = self.contents(broker).await?;
+        let action = |contents: &Value| {
+            let (stored, letters) = (count(&contents["messages"]), count(&contents["deadLetters"]));
+            let name = shell_word(&self.name);
+            format!("permanently delete queue {name} with {stored} messages and {letters} dead letters")
+        };
+        if !self.dry_run.allows(out, Confirm::Always, &action(&shown), shown.clone())? {
             return Ok(());
         }
+        let counts = ["messages", "deadLetters"];
+        ask_again_if_more(out, Confirm::Always, &shown, &counts, self.contents(broker), action).await?;
+        let path =
+            if self.name.is_empty() { "/api/v1/resources/queues?name=".to_owned() } else { queue_path(&self.name)? };
         out.print_result(&broker.delete(&path).await?, |out| out.line("Deleted."))
     }
 
@@ -224,6 +232,10 @@ impl Queue {
                 action.push_str(&format!(", and permanently delete its {what}"));
                 confirm = Confirm::OnTerminal;
             }
+        }
+        for loss in before.as_ref().and_then(options::stored).iter().flat_map(|old| indirect_losses(old, &planned)) {
+            action.push_str(&format!(", and {loss}"));
+            confirm = Confirm::OnTerminal;
         }
         if !self.dry_run.allows(out, confirm, &action, json!({"queue": name, "options": options}))? {
             return Ok(());

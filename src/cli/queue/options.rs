@@ -81,7 +81,7 @@ fn request(options: Value) -> CliResult<ConfigureRequest> {
 }
 
 /// Parses the options in the broker's description of a queue.
-fn stored(queue: &Value) -> Option<QueueOptions> {
+pub fn stored(queue: &Value) -> Option<QueueOptions> {
     request(queue["options"].clone()).ok()?.apply(None).ok()
 }
 

@@ -3,7 +3,7 @@
 
 use maud::{Html, html};
 
-use super::forms::{outcome, required, submitted};
+use super::forms::{is_confirmed, outcome, question_limit, required, submitted};
 use super::frame::{PageResult, Tab, Visitor};
 use super::page::{Page, not_found};
 use super::problems::group_name;
@@ -76,20 +76,23 @@ async fn remove_message(state: AppState, visitor: Visitor, body: CommandBody) ->
 }
 
 async fn submit(state: &AppState, visitor: &Visitor, form: &Query, extent: Extent<'_>) -> PageResult {
-    let (broker, name, is_sure) = (state.broker()?, required(form, "queue")?, form.text("sure") == Some("1"));
-    let queue = visitor.caller.queue(name);
-    let erased = if is_sure {
-        broker.eraser().erase(queue, extent).await?
-    } else {
-        broker.eraser().preview(queue, extent).await?
-    };
+    let (broker, name) = (state.broker()?, required(form, "queue")?);
+    let (queue, mut is_sure) = (visitor.caller.queue(name), form.text("sure") == Some("1"));
+    let mut erased = None;
+    if !is_sure || form.text("shown").is_some() {
+        erased = broker.eraser().preview(queue, extent).await?;
+        is_sure = erased.as_ref().is_some_and(|preview| is_confirmed(form, &counts_of(preview)));
+    }
+    if is_sure {
+        erased = broker.eraser().erase(queue, extent).await?;
+    }
     let Some(erased) = erased else {
         let missing = extent.transaction_id().map_or_else(|| format!("Queue {name}"), |id| format!("Message {id}"));
         return not_found(state, visitor, Tab::Queues, &format!("{missing} not found")).await;
     };
     let title = format!("{} “{}”", action_of(extent).1, extent.transaction_id().or(extent.partition()).unwrap_or(name));
     if !is_sure {
-        let page = Page::new(Tab::Queues, format!("{title}?"), question(visitor, name, extent, &erased));
+        let page = Page::new(Tab::Queues, format!("{title}?"), question(visitor, form, name, extent, &erased));
         return Page { is_static: true, ..page }.show(state, visitor).await.map(nothing_done);
     }
     broker.console().forget();
@@ -100,6 +103,10 @@ async fn submit(state: &AppState, visitor: &Visitor, form: &Query, extent: Exten
         p { a href=(link("queue", &[("name", name)])) { "Back to the queue" } }
     };
     Page { is_static: true, ..Page::new(Tab::Queues, title, body) }.show(state, visitor).await
+}
+
+fn counts_of(erased: &Erased) -> [i64; 3] {
+    [erased.counts.messages, erased.counts.dead_letters, erased.counts.timers]
 }
 
 fn summary(extent: Extent<'_>, erased: &Erased) -> Html {
@@ -115,7 +122,7 @@ fn summary(extent: Extent<'_>, erased: &Erased) -> Html {
     }
 }
 
-fn question(visitor: &Visitor, queue: &str, extent: Extent<'_>, erased: &Erased) -> Html {
+fn question(visitor: &Visitor, form: &Query, queue: &str, extent: Extent<'_>, erased: &Erased) -> Html {
     let (action, label) = action_of(extent);
     let rest = match extent {
         Extent::Queue => "messages".to_owned(),
@@ -126,6 +133,8 @@ fn question(visitor: &Visitor, queue: &str, extent: Extent<'_>, erased: &Erased)
     html! {
         form.outcome.question #outcome method="post" action=(action) {
             (fields(queue, extent))
+            // A truncated preview only names lower bounds.
+            @if !erased.is_truncated || form.text("shown").is_some() { (question_limit(form, &counts_of(erased))) }
             p { "In the queue " (queue) ", this permanently deletes " (summary(extent, erased)) }
             @if extent.transaction_id().is_none() {
                 p { "Stream state and deduplication ids are deleted too, and acks of leased messages will be rejected. The queue keeps its options and consumer groups." }

@@ -22,6 +22,36 @@ pub fn outcome(state: State, text: &Html) -> Html {
     html! { p.note.outcome #outcome role="status" { span class={ "state " (state.into_str()) } { (text) } } }
 }
 
+/// A hidden field with the counts that a question or button names, for [`has_grown`].
+pub fn shown_counts(counts: &[i64]) -> Html {
+    html! { input type="hidden" name="shown" value=(counts.iter().map(i64::to_string).collect::<Vec<_>>().join(",")); }
+}
+
+/// Whether one of the current `counts` is larger than in the form's [`shown_counts`].
+pub fn has_grown(form: &Query, counts: &[i64]) -> bool {
+    form.text("shown").is_some_and(|shown| {
+        let mut shown = shown.split(',').map(|count| count.parse::<i64>().ok());
+        counts.iter().any(|count| Some(*count) > shown.next().flatten())
+    })
+}
+
+/// Whether the user has answered a question with `sure=1`, and has not been shown less than the current `counts`.
+pub fn is_confirmed(form: &Query, counts: &[i64]) -> bool {
+    form.text("sure") == Some("1") && !has_grown(form, counts)
+}
+
+/// Limits a question to the `counts` that it names. A busy queue never stops growing, so a question that is repeated
+/// because of [`has_grown`] says instead that it covers later arrivals.
+pub fn question_limit(form: &Query, counts: &[i64]) -> Html {
+    html! {
+        @if has_grown(form, counts) {
+            p.state.warn role="alert" { "Nothing was deleted, because more has arrived since the question. If you confirm now, whatever else arrives until then is deleted too." }
+        } @else {
+            (shown_counts(counts))
+        }
+    }
+}
+
 /// Sets status 400 on a page that shows a form again with its validation errors.
 pub fn invalid(page: PageResult) -> PageResult {
     page.map(|mut response| {

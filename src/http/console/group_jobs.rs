@@ -3,7 +3,7 @@
 use chrono::Utc;
 use maud::{Html, html};
 
-use super::forms::{outcome, required};
+use super::forms::{has_grown, outcome, required, shown_counts};
 use super::frame::{PageResult, Visitor};
 use super::text::{State as Health, count, counted, duration, link, replay_of, seconds_since};
 use crate::broker::catalog::queues::Queue;
@@ -107,7 +107,7 @@ fn row(visitor: &Visitor, queue: &str, listed: &ListedJob, ids: IdSpace) -> Html
                 a.cut title=(id) href=(link("message", &[("partition", partition.as_str()), ("id", id), ("offset", offset.as_str())])) { (id) }
                 (replay_of(listed.original_id.as_deref()))
                 @if let Some(error) = &job.last_error { span.reason.dim.mono { (visitor.rights.payload(|| html! { (error) })) } }
-                span.dim.brief { (summary(job)) }
+                span.dim.brief { "Partition " (job.row.partition_name) ", " (summary(job)) }
             }
             td.r3 { span.cut.narrow title=(job.row.partition_name) { (job.row.partition_name) } }
             td.n.r2 { (count(job.row.attempts.into())) }
@@ -160,13 +160,34 @@ fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) ->
                 @if state == JobState::Running { "This ends the leases. Consumers are not stopped, but their acks will be rejected. " }
                 "Dead letters can be replayed later. Other consumer groups are not affected."
             }
-            form.acts method="post" action="change-jobs" {
-                input type="hidden" name="queue" value=(queue);
-                input type="hidden" name="name" value=(group);
-                input type="hidden" name="state" value=(state.into_str());
+            (form_for_all(queue, group, state, &html! {
+                @if page.total <= Console::JOBS_COUNTED { (shown_counts(&[page.total])) }
                 @if state != JobState::Waiting { button.go name="act" value="retry" { "Retry all now" } }
                 button name="act" value="dead-letter" { "Dead-letter all" }
-            }
+            }))
+        }
+    }
+}
+
+fn form_for_all(queue: &str, group: &str, state: JobState, controls: &Html) -> Html {
+    html! {
+        form.acts method="post" action="change-jobs" {
+            input type="hidden" name="queue" value=(queue);
+            input type="hidden" name="name" value=(group);
+            input type="hidden" name="state" value=(state.into_str());
+            (controls)
+        }
+    }
+}
+
+/// Asks again after jobs were added to those that a button has counted. Their number may never stop growing, so this
+/// question has no limit.
+fn question(queue: &str, group: &str, state: JobState, action: JobAction, jobs: i64) -> Html {
+    let (act, verb) = if action == JobAction::Retry { ("retry", "Retry") } else { ("dead-letter", "Dead-letter") };
+    html! {
+        section.outcome.question #outcome role="alert" {
+            p { "Nothing was changed, because the number of " (state.into_str()) " jobs has grown to " (count(jobs)) "." }
+            (form_for_all(queue, group, state, &html! { button name="act" value=(act) { (verb) " these, and any that follow" } }))
         }
     }
 }
@@ -189,6 +210,13 @@ pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageRes
             &html! { "Nothing was changed, because this queue has no such consumer group." },
         ));
     };
+    if let Some(wanted) = filter.state.filter(|_| form.text("shown").is_some()) {
+        let jobs = broker.jobs().count(&filter.range(&queue)).await?;
+        if has_grown(form, &[jobs]) {
+            broker.console().forget();
+            return Ok(question(&queue.name, group, wanted, action, jobs));
+        }
+    }
     let ActionReport { changed, skipped, skip_reason, is_complete, is_paused } =
         broker.jobs().apply(&queue, filter.range(&queue), action).await?;
     broker.console().forget();

@@ -254,6 +254,41 @@ pub fn warnings(options: &QueueOptions) -> Vec<String> {
     warnings
 }
 
+/// Returns a sentence for each kind of data that the `new` options delete sooner than the `old` ones.
+pub fn losses(old: &QueueOptions, new: &QueueOptions) -> Vec<String> {
+    let subjects = [
+        ("Messages older than", "whether or not they have been consumed"),
+        ("Messages older than", "once every consumer group has consumed them"),
+        ("Messages older than", "even while a consumer is processing them"),
+        ("Dead letters older than", "even if they have not been replayed"),
+        ("Consumer groups that have not popped for", "together with their positions"),
+    ];
+    let ages = |options: &QueueOptions| {
+        let others = [options.dead_letter_retention_seconds, options.group_expiry_seconds];
+        deletion_ages(options).into_iter().chain(others.map(|seconds| (seconds > 0).then_some(seconds)))
+    };
+    let deletions = ages(old).zip(ages(new)).zip(subjects).filter_map(|((old, new), (subject, condition))| {
+        let age = new.filter(|new| old.is_none_or(|old| *new < old))?;
+        Some(format!("{subject} {} will be deleted, {condition}.", duration(age.into())))
+    });
+    deletions.chain(indirect_losses(old, new).map(|loss| format!("The queue will {loss}."))).collect()
+}
+
+/// Returns the [`losses`] that come from other options than retention periods, as phrases that begin with a verb.
+pub fn indirect_losses(old: &QueueOptions, new: &QueueOptions) -> impl Iterator<Item = String> + use<> {
+    let drops = |options: &QueueOptions| !options.dead_letter_queue && !options.dlq_after_max_retries;
+    let deliveries =
+        |options: &QueueOptions| if options.max_deliveries > 0 { options.max_deliveries } else { i32::MAX };
+    let gives_up_sooner = new.retry_limit < old.retry_limit || deliveries(new) < deliveries(old);
+    let dropped = (drops(new) && (!drops(old) || gives_up_sooner))
+        .then(|| "drop the messages that have used up their retries, without a dead letter".to_owned());
+    let forgotten = (new.dedup_window_seconds < old.dedup_window_seconds).then(|| {
+        let age = duration(new.dedup_window_seconds.into());
+        format!("forget transaction ids after {age}, so that a push that repeats an older one is stored again")
+    });
+    dropped.into_iter().chain(forgotten)
+}
+
 /// Lists the options that differ from their defaults, followed by the others in a collapsed section.
 pub(super) fn list(queue: &Queue, visitor: &Visitor) -> Html {
     let options = &queue.options;

@@ -5,16 +5,14 @@ use serde_json::{Map, Value};
 
 use super::forms::{Control, Errors, invalid, outcome, required, submitted, typed_name};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
-use super::options::{FOR_QUEEN, Kind, SECTIONS, Setting, settings};
+use super::options::{FOR_QUEEN, Kind, SECTIONS, Setting, losses, settings};
 use super::page::Page;
 use super::problems::row_id;
 use super::queue::{queue_not_found, queue_page};
-use super::text::{State as Health, duration, escaped, link};
+use super::text::{State as Health, escaped, link};
 use crate::broker::catalog::options::ConfigureRequest;
-use crate::broker::catalog::options::conflicts::deletion_ages;
 use crate::broker::catalog::options::partition_limits::check_queue_kind;
 use crate::broker::catalog::queues::Queue;
-use crate::broker::console::QueueOptions;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
@@ -181,7 +179,7 @@ pub async fn create(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     save(&state, &visitor, request, &done).await
 }
 
-/// Saves the options of a queue. If the new options would delete messages sooner, it first asks for confirmation.
+/// Saves the options of a queue. If the new options would delete data sooner, it first asks for confirmation.
 pub async fn configure(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let given = submitted(&body)?;
     let name = required(&given, "name")?.to_owned();
@@ -201,10 +199,10 @@ pub async fn configure(state: AppState, visitor: Visitor, body: CommandBody) -> 
     if !losses.is_empty() && editor.given.text("sure") != Some(confirmation.as_str()) {
         let question = html! {
             section.outcome.question #outcome role="alert" {
-                h2 { "These options delete messages" }
+                h2 { "These options delete data" }
                 ul { @for loss in &losses { li { (loss) } } }
-                p { "This also applies to the messages that are stored now. Deleted messages cannot be restored. Nothing has been saved yet." }
-                div.acts { button.danger form="editor" name="sure" value=(confirmation) { "Save and delete old messages" } }
+                p { "This also applies to what is stored now, and cannot be undone. Nothing has been saved yet." }
+                div.acts { button.danger form="editor" name="sure" value=(confirmation) { "Save and delete" } }
             }
         };
         return editor.page(&state, &visitor, question).await.map(nothing_done);
@@ -216,19 +214,4 @@ async fn save(state: &AppState, visitor: &Visitor, request: ConfigureRequest, do
     let (queue, _) = state.broker()?.queue_admin().configure(visitor.caller.tenant, request).await?;
     state.broker()?.console().forget();
     queue_page(state, visitor, &queue.name, &Query::default(), outcome(Health::Ok, done)).await
-}
-
-/// Returns a warning for each retention rule that deletes messages sooner with the `new` options than with the `old`.
-fn losses(old: &QueueOptions, new: &QueueOptions) -> Vec<String> {
-    let conditions = [
-        "whether or not they have been consumed",
-        "once every consumer group has consumed them",
-        "even while a consumer is processing them",
-    ];
-    let rules = deletion_ages(old).into_iter().zip(deletion_ages(new)).zip(conditions);
-    let loss = |((old, new), condition): ((Option<i32>, Option<i32>), &str)| {
-        let age = new.filter(|new| old.is_none_or(|old| *new < old))?;
-        Some(format!("Messages older than {} will be deleted, {condition}.", duration(age.into())))
-    };
-    rules.filter_map(loss).collect()
 }

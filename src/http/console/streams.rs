@@ -2,7 +2,7 @@
 
 use maud::{Html, html};
 
-use super::forms::{outcome, required, submitted};
+use super::forms::{is_confirmed, outcome, question_limit, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::page::{Page, not_found};
 use super::problems::row_id;
@@ -30,7 +30,7 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     let Some(query) = broker.streams().list(tenant, name, 1).await?.pop().filter(|query| query.name == name) else {
         return not_found(&state, &visitor, Tab::Streams, &format!("Stream query {name} not found")).await;
     };
-    if form.text("sure") == Some("1") {
+    if is_confirmed(&form, &[query.keys]) {
         broker.delete_stream_query(tenant, name).await?;
         let notice = outcome(State::Ok, &html! { "The stream query " (name) " was deleted." });
         return list(&state, &visitor, "", Some(notice)).await;
@@ -38,6 +38,7 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     let body = html! {
         form.outcome.question #outcome method="post" action="delete-query" {
             input type="hidden" name="name" value=(name);
+            (question_limit(&form, &[query.keys]))
             p { "This permanently deletes " b { (counted(query.keys, "state key")) } " and the consumer group " b { (query.consumer_group) } "." }
             p { "Stop the query's workers first. Its queues keep their messages." }
             div.acts { button.danger name="sure" value="1" { "Delete stream query" } a href="streams" { "Cancel" } }
