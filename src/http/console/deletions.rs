@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use maud::{Html, html};
 
 use super::delete_button::Deletion;
-use super::forms::{outcome, required, submitted};
+use super::forms::{is_confirmed, outcome, question_limit, required, submitted};
 use super::frame::{PageResult, Tab, Visitor};
 use super::group::group_not_found;
 use super::page::Page;
@@ -61,14 +61,6 @@ impl Deletion<'_> {
 pub async fn delete_queue(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let (form, broker, caller) = (submitted(&body)?, state.broker()?, visitor.caller);
     let name = required(&form, "queue")?;
-    if form.text("sure") == Some("1") {
-        if !broker.queue_admin().delete(caller.queue(name)).await? {
-            return queue_not_found(&state, &visitor, name).await;
-        }
-        broker.console().forget();
-        let notice = outcome(Health::Ok, &html! { "The queue " (name) " was deleted." });
-        return queues_page(&state, &visitor, &Query::default(), notice).await;
-    }
     // Count the messages now, because the cached counts on the queue's page may miss the latest ones.
     let Some(totals) = broker.inspection().queue(caller.queue(name)).await?.map(|detail| detail.totals) else {
         return queue_not_found(&state, &visitor, name).await;
@@ -76,7 +68,17 @@ pub async fn delete_queue(state: AppState, visitor: Visitor, body: CommandBody) 
     let groups = broker.console().group_names(caller.queue(name)).await?;
     let named: Vec<&str> = groups.iter().take(NAMED_MAX).map(|group| group_name(group)).collect();
     let timers = broker.timers().count(caller.tenant, name, "").await?;
+    let counts = [totals.total, totals.dead_letters, groups.len() as i64, timers];
+    if is_confirmed(&form, &counts) {
+        if !broker.queue_admin().delete(caller.queue(name)).await? {
+            return queue_not_found(&state, &visitor, name).await;
+        }
+        broker.console().forget();
+        let notice = outcome(Health::Ok, &html! { "The queue " (name) " was deleted." });
+        return queues_page(&state, &visitor, &Query::default(), notice).await;
+    }
     let consequences = html! {
+        (question_limit(&form, &counts))
         p { "This permanently deletes the queue with its options, and:" }
         ul {
             li { b { (counted(totals.total, "message")) } ", including " (count(totals.pending)) " still pending" }
