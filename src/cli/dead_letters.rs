@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use chrono::{DateTime, TimeDelta, Utc};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -343,6 +344,7 @@ async fn run_job(
     if !dry_run.allows(out, confirm, &format!("{verb} {selection}{scope}{receivers}"), facts)? {
         return Ok(());
     }
+    let cutoff = cutoff_after(&causes, before.as_deref()).filter(|_| !out.is_confirmed);
     // Build the request from the user's filters, not from the error groups that were just printed. Those groups cover
     // only the newest dead letters, and a group can include errors that do not match `--text`.
     let mut body = json!({});
@@ -352,7 +354,7 @@ async fn run_job(
     } else if !which.cause.is_empty() {
         body["causes"] = json!(which.cause);
     }
-    for (name, value) in filters.into_iter().chain([("toQueue", &target.into)]) {
+    for (name, value) in filters.into_iter().chain([("toQueue", &target.into), ("before", &cutoff)]) {
         if let Some(value) = value {
             body[name] = value.as_str().into();
         }
@@ -375,6 +377,14 @@ async fn run_job(
         None if job["state"] == "cancelled" => Err(Failure::Failed("The operation was cancelled.".to_owned())),
         None => Ok(()),
     }
+}
+
+/// Returns the time that leaves out the dead letters that arrive while the question is open, unless `before` does that.
+/// There is none if a wrong clock has dated the newest dead letter ahead.
+fn cutoff_after(causes: &[Value], before: Option<&str>) -> Option<String> {
+    let time = |text: &str| text.parse::<DateTime<Utc>>().ok();
+    let cutoff = causes.iter().filter_map(|cause| time(cause["latest"].as_str()?)).max()? + TimeDelta::milliseconds(1);
+    (cutoff < before.and_then(time).unwrap_or_else(|| Utc::now() + TimeDelta::minutes(5))).then(|| timestamp(cutoff))
 }
 
 fn outcome(job: &Value) -> String {
