@@ -1,6 +1,7 @@
 //! The pages for people, as a browser without a script has them. `tests/console/run` walks them in a real one.
 
 mod actions;
+mod confirmations;
 mod consumers;
 mod diagnoses;
 mod filters;
@@ -8,11 +9,14 @@ mod hostile;
 mod job_list;
 mod jobs;
 mod links;
+mod locales;
 mod looking;
 mod overview;
 mod queues;
 mod replays;
 mod search;
+mod selections;
+mod sessions;
 mod shell_lines;
 mod state;
 mod waits;

@@ -9,7 +9,7 @@ use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually, number
 type Fields = Vec<(String, String)>;
 
 /// The fields that a browser would submit for the form with this id.
-fn form(html: &str, id: &str) -> Fields {
+pub(super) fn form(html: &str, id: &str) -> Fields {
     let form = html.split_once(&format!(r#" id="{id}""#)).unwrap_or_else(|| panic!("{id}: {html}")).1;
     let field =
         Regex::new(r#"<(?:input|select)[^>]* name="([^"]*)"(?: value="([^"]*)"|.*?value="([^"]*)" selected)"#).unwrap();
@@ -19,17 +19,23 @@ fn form(html: &str, id: &str) -> Fields {
         .collect()
 }
 
-async fn submit(client: &Client, action: &str, form: &Fields, changes: &[(&str, &str)], status: u16) -> String {
+pub(super) async fn submit(
+    client: &Client,
+    action: &str,
+    form: &Fields,
+    changes: &[(&str, &str)],
+    status: u16,
+) -> String {
     let fields: Vec<(&str, &str)> = form.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     post(client, action, &[&fields, changes].concat()).await.expect(status).text
 }
 
-async fn options(client: &Client, queue: &str) -> Value {
+pub(super) async fn options(client: &Client, queue: &str) -> Value {
     client.configure_reply(&json!({"queue": queue, "mode": "merge"})).await.expect(200).json()["options"].take()
 }
 
 #[track_caller]
-fn assert_says(html: &str, statements: &[&str]) {
+pub(super) fn assert_says(html: &str, statements: &[&str]) {
     let text = words(html);
     assert!(statements.iter().all(|statement| text.contains(statement)), "{statements:?}: {text}");
 }

@@ -202,6 +202,15 @@ impl Database {
         Database::create(&format!("TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'"), false).await
     }
 
+    /// A database without a schema, whose case and order follow this ICU locale.
+    pub async fn localized(locale: &str) -> Database {
+        Database::create(
+            &format!("TEMPLATE template0 ENCODING 'UTF8' LOCALE_PROVIDER icu ICU_LOCALE '{locale}'"),
+            false,
+        )
+        .await
+    }
+
     /// A connection of an application that shares the database.
     pub async fn application(&self) -> PgConnection {
         self.application_with(if unusual::is_on() { unusual::APPLICATION_DEFAULTS } else { &[] }).await
