@@ -15,10 +15,15 @@ async fn stranger(owner: &TestBroker, digit: &str) -> Broker {
 }
 
 async fn reports(broker: &Client, queue: &str) {
-    let title = format!("Queue {queue} needs an encryption key");
+    let is_listed = |finding: &Value| {
+        let problem = &finding["problem"];
+        problem["kind"] == "key_missing"
+            && problem["queue"] == queue
+            && problem["remedy"].to_string().contains("REGENT_ENCRYPTION_KEY")
+    };
     eventually(PATIENCE, async || {
-        let report = broker.get("/api/v1/system/doctor").await.text;
-        report.contains(&title) && report.contains("REGENT_ENCRYPTION_KEY")
+        let report = broker.get("/api/v1/system/doctor").await.json();
+        report["findings"].as_array().unwrap().iter().any(is_listed)
     })
     .await;
 }
@@ -59,7 +64,7 @@ async fn no_pop_delivers_ciphertext_or_spends_an_attempt() {
                 let refused = stranger.pop_reply(&pop.set("details", true)).await.expect(503);
                 assert!(refused.text.contains("REGENT_ENCRYPTION_KEY"), "{}", refused.text);
             }
-            reports(&owner, &queue).await;
+            reports(&stranger, &queue).await;
             let reply = owner.pop_reply(&any().set("details", true).wait_ms(20_000)).await.expect(200).json();
             let first = &reply["messages"][0];
             assert_eq!((&first["data"]["id"], &first["attempt"]), (&json!("a"), &json!(1)), "{queue}: {reply}");

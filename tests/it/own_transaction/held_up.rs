@@ -37,7 +37,10 @@ async fn the_backlog_of_a_partition_that_is_held_up_is_not_fetched() {
     tx.commit().await.unwrap();
     eventually(PATIENCE, async || broker.db.last_offset("free", "p").await == Some(0)).await;
     assert!(proxy.is_armed());
-    broker.configure("q", json!({})).await;
+    broker
+        .configure_reply(&json!({ "queue": "q", "mode": "merge", "options": { "encryptionEnabled": false } }))
+        .await
+        .expect(200);
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1000)).await;
     assert!(!proxy.is_armed(), "the proxy recognizes the fetch");
 }

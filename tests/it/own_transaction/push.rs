@@ -142,7 +142,10 @@ async fn what_cannot_be_stored_now_waits_in_order_and_holds_up_no_other_partitio
     tx.commit().await.unwrap();
     assert_eq!(broker.pop(&all("free").wait_ms(10_000)).await.ids(), ["x"]);
     assert_eq!(broker.db.row_counts().await["staged_messages"], 1);
-    broker.configure("q", json!({})).await;
+    broker
+        .configure_reply(&json!({ "queue": "q", "mode": "merge", "options": { "encryptionEnabled": false } }))
+        .await
+        .expect(200);
     push(&mut app, "q", "p", "b").await;
     let mut ids = Vec::new();
     eventually(PATIENCE, async || {

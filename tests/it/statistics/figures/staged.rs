@@ -38,7 +38,10 @@ async fn what_commits_with_applications_is_counted_and_what_cannot_be_stored_is_
     open.commit().await.unwrap();
     let held = [("regent_staged_partitions_held", is(1)), ("regent_staged_messages_total{result=stored}", is(4))];
     shows(client, &held).await;
-    client.configure("q", json!({})).await;
+    client
+        .configure_reply(&json!({ "queue": "q", "mode": "merge", "options": { "encryptionEnabled": false } }))
+        .await
+        .expect(200);
     let mended = [("regent_staged_partitions_held", is(0)), ("regent_staged_messages_total{result=stored}", is(5))];
     shows(client, &mended).await;
 }
