@@ -60,6 +60,19 @@ impl<'a> Run<'a> {
             }
             Op::PassHour => self.pass_hour().await,
             Op::Seek { group, to_end } => self.seek(*group, *to_end).await,
+            Op::Rewind { nth_last } => {
+                let Some((group, popped)) = self.pops.iter().rev().nth(*nth_last) else { return };
+                let Some(message) = popped.messages.last() else { return };
+                let Some(partition) = self.model.rewind(*group, &message.transaction_id) else { return };
+                let target = format!(
+                    "/api/v1/consumer-groups/{}/queues/{}/partitions/p{partition}/seek",
+                    GROUPS[*group], self.queue
+                );
+                self.client(0)
+                    .post_json(&target, &json!({ "offset": message.offset, "rewindOnly": true }))
+                    .await
+                    .expect(200);
+            }
             Op::Replay { nth, is_for_one } => {
                 let letters = self.letters().await;
                 let Some(nth) = nth.checked_rem(letters.len()) else { return };

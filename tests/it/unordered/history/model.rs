@@ -230,6 +230,18 @@ impl Model {
         self.forget_erased();
     }
 
+    /// Makes this message and the later ones of its partition new again. Returns the partition, unless the message is erased.
+    pub fn rewind(&mut self, group: usize, id: &str) -> Option<usize> {
+        let first = self.stored.get(id)?.clone();
+        for (id, job) in &mut self.jobs[group] {
+            if self.stored[id].partition == first.partition && self.stored[id].position >= first.position {
+                *job = Job::default();
+            }
+        }
+        self.forget_erased();
+        Some(first.partition)
+    }
+
     pub fn replay(&mut self, nth: usize, id: &str, is_for_one: bool) {
         let (group, source, _) = self.letters.remove(nth);
         let source = self.stored[&source].clone();

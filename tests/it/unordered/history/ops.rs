@@ -26,6 +26,10 @@ pub enum Op {
         nth_last: usize,
     },
     PassHour,
+    /// Rewinds a partition to the last message of an earlier pop.
+    Rewind {
+        nth_last: usize,
+    },
     Seek {
         group: usize,
         to_end: bool,
@@ -111,6 +115,7 @@ fn change() -> impl Strategy<Value = Op> {
             .prop_map(|(group, partition, is_paused)| Op::Switch { group, partition, is_paused }),
         3 => (0..GROUPS.len(), 0usize..20, any::<bool>()).prop_map(|(group, nth, gives_up)| Op::ChangeJob { group, nth, gives_up }),
         1 => (0..GROUPS.len(), prop::bool::weighted(0.3)).prop_map(|(group, to_end)| Op::Seek { group, to_end }),
+        2 => (0usize..4).prop_map(|nth_last| Op::Rewind { nth_last }),
         2 => (0usize..8, any::<bool>()).prop_map(|(nth, is_for_one)| Op::Replay { nth, is_for_one }),
     ]
 }
