@@ -31,7 +31,7 @@ async fn a_fifo_group_continues_after_a_delete_before_a_delayed_message() {
     assert_eq!(bodies(&first), ["first"]);
     sqs.delete("q.fifo", text(&first[0]["ReceiptHandle"])).await.unwrap();
     eventually(PATIENCE, is_listed).await;
-    assert_eq!(bodies(&sqs.receive("q.fifo", json!({})).await.unwrap()), ["following"]);
+    assert_eq!(bodies(&sqs.receive("q.fifo", json!({ "WaitTimeSeconds": 10 })).await.unwrap()), ["following"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
