@@ -30,11 +30,22 @@ function localize(from) {
 // Filters are kept in the URL, so that a reload, Back or a shared link shows the same page.
 function addressOf(form) {
   const isTime = form.elements.at?.value && (form.elements.to?.value ?? 'time') === 'time';
-  const state = [...new FormData(form)].filter(([name, value]) => value && (isTime || !/^(at|zone)$/.test(name)));
+  // Spaces around a typed name come from pasting. Those of a name that a link has filled in are part of it.
+  const isTyped = (field) => field?.type === 'text' && field.value !== field.defaultValue;
+  const state = [...new FormData(form)].map(([name, value]) => [name, isTyped(form.elements[name]) ? value.trim() : value])
+    .filter(([name, value]) => value && (isTime || !/^(at|zone)$/.test(name)));
   return '?' + new URLSearchParams(state);
 }
 function remember(form, changed) {
   if (changed && 'all' in changed.dataset) for (const box of all('[data-count]', form)) box.checked = changed.checked;
+  // Ticks, the page number and an open question belong to the list that this change replaces.
+  const isFilter = changed?.closest('.filters');
+  if (isFilter) for (const box of all('[name=cause]:checked', form)) box.checked = false;
+  if (isFilter || changed?.matches('[name=cause], [data-all]')) {
+    for (const box of all('[name=letter]:checked', form)) box.checked = false;
+    form.querySelector('#pages [name=from]')?.remove();
+  }
+  if (changed) document.querySelector('form#outcome')?.remove();
   if (changed?.dataset.means) form.elements.to.value = changed.dataset.means;
   for (const zone of all('[data-zone]', form)) zone.value = new Date(form.elements.at.value || Date.now()).getTimezoneOffset();
   history.replaceState(null, '', addressOf(form));
@@ -53,24 +64,34 @@ function mark() {
   }
 }
 
-// Auto-refresh updates only the elements on screen, and pauses in a hidden tab. Table rows stay in place: existing
-// rows get new values, removed rows fade, and new rows appear when the user clicks "Show new rows" (`anew`).
+// Auto-refresh updates only the elements on screen, and pauses in a hidden tab. Nothing moves under the pointer, and table
+// rows stay in place: existing rows get new values, and removed rows fade. A button shows what was held back (`anew`).
 const visible = new Set();
 const eye = new IntersectionObserver((parts) =>
   parts.forEach(({ isIntersecting, target }) => visible[isIntersecting ? 'add' : 'delete'](target)));
+// Returns the number of new rows that it has left out, and whether outdated content remains.
 function renew(old, fresh, anew) {
   const rows = all('tr[id], li[id]', old);
   const news = fresh ? all('tr[id], li[id]', fresh) : [];
   const focus = document.activeElement;
   const isHeld = old.matches(':hover') || old.contains(focus) || old.querySelector('details[open]');
   const isPassing = old.dataset.live === 'always' || (!rows.length && old.querySelector('[data-soon]'));
-  if (anew || isPassing || ((!rows.length || follows()) && !isHeld)) {
+  const known = new Set(rows.map(({ id }) => id));
+  const added = news.filter(({ id }) => !known.has(id)).length;
+  const hasLost = news.length - added < rows.length;
+  // A ticked row that has left the list keeps its name.
+  for (const name of fresh ? all('[data-unlisted]', fresh) : []) {
+    const before = part(name.dataset.unlisted)?.closest('tr').querySelector('.cut');
+    if (before) name.textContent = before.textContent;
+  }
+  if (anew || isPassing || ((!rows.length || follows() || (hasLost && !added)) && !isHeld)) {
     const chosen = fresh?.value; // saved because replacing a <select>'s options selects the last one
     if (old.outerHTML !== fresh?.outerHTML) old.replaceChildren(...fresh?.childNodes ?? []);
     if (old.matches('select')) old.value = chosen;
     if (!focus.isConnected) part(focus.id)?.focus();
-    return 0;
+    return { added: 0, isStale: false };
   }
+  if (!rows.length) return { added: 0, isStale: old.textContent !== (fresh?.textContent ?? '') };
   for (const row of rows) {
     const now = news.find(({ id }) => id === row.id);
     row.classList.toggle('gone', !now);
@@ -79,8 +100,19 @@ function renew(old, fresh, anew) {
       if (known && known.outerHTML !== cell.outerHTML && !known.querySelector('input, :focus')) known.replaceWith(cell);
     });
   }
-  const known = new Set(rows.map(({ id }) => id));
-  return rows.length ? news.filter(({ id }) => !known.has(id)).length : 0;
+  return { added, isStale: hasLost };
+}
+// Give the page a new time only if it is all current. Otherwise offer to bring it up to date.
+function report(fresh, added, isStale) {
+  if (isStale) outdate('warn', 'Partly outdated since ');
+  else part('live').replaceWith(fresh);
+  if (!added && !isStale) return part('anew')?.remove();
+  if (!part('anew')) part('live').before(Object.assign(document.createElement('button'), { type: 'button', className: 'go', id: 'anew' }));
+  part('anew').textContent = added ? `Show ${added} new ${added === 1 ? 'row' : 'rows'}` : 'Show changes';
+}
+function outdate(state, words) {
+  part('live').className = `state ${state}`;
+  part('live').firstChild.data = words;
 }
 const follows = () => document.querySelector('[name=follow]:checked');
 // While the page has values that are still loading (`data-soon`), refresh quickly with exponential backoff.
@@ -97,8 +129,7 @@ let isAnew = false;
 async function refresh(anew) {
   clearTimeout(next);
   isAnew ||= anew === true;
-  const live = part('live'); // forms and confirmations lack this element, and are never refreshed
-  if (document.hidden || !live) return;
+  if (document.hidden || !part('live')) return; // forms and confirmations lack this element, and are never refreshed
   const mine = ++turn;
   try {
     const parts = isAnew || haste ? all('[data-live]') : [...visible];
@@ -111,13 +142,15 @@ async function refresh(anew) {
     if (mine !== turn || asked !== location.href) return; // a newer request has superseded this one
     const isLoading = haste > 0; // the problem list is incomplete until all its queries have finished
     plan(page);
-    let waiting = 0;
+    // When a replay or deletion ends, show its result in all lists.
+    isAnew ||= Boolean(document.querySelector('#jobs [data-soon]') && !page.querySelector('#jobs [data-soon]'));
+    const results = [];
     const isWhole = !page.querySelector('[data-soon]:not(#jobs *)');
     for (const old of parts) {
       const fresh = page.getElementById(old.id);
       // While a list is still loading, keep its old rows and the user's selection.
       if (!isWhole && !fresh?.children.length && old.querySelector(isAnew ? 'input:checked' : 'tr')) continue;
-      waiting += renew(old, fresh, isAnew || (isLoading && old.id === 'needs'));
+      results.push(renew(old, fresh, isAnew || (isLoading && old.id === 'needs')));
     }
     isAnew &&= !isWhole;
     for (const selector of ['main h1', '.head > .state']) {
@@ -125,15 +158,10 @@ async function refresh(anew) {
       if (old && fresh && old.textContent !== fresh.textContent) old.replaceWith(fresh);
     }
     if (page.head.querySelector('title')) document.title = page.title;
-    live.replaceWith(page.getElementById('live'));
-    if (waiting) part('live').before(Object.assign(document.createElement('button'),
-      { type: 'button', className: 'plain', id: 'anew', textContent: `Show ${waiting} new ${waiting === 1 ? 'row' : 'rows'}` }));
-    if (waiting) all('#anew').slice(0, -1).forEach((button) => button.remove());
-    else part('anew')?.remove();
+    report(page.getElementById('live'), results.reduce((sum, { added }) => sum + added, 0), results.some(({ isStale }) => isStale));
     mark();
   } catch {
-    live.className = 'state bad'; // keep the old values and the time of their last update
-    live.firstChild.data = 'Refresh failed. Last updated at ';
+    if (part('live')) outdate('bad', 'Refresh failed. Last updated at '); // keep the old values and their time
     if (mine === turn) next = setTimeout(refresh, 5000);
   }
 }
