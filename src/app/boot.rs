@@ -70,6 +70,9 @@ impl Boot {
     /// an unusable database is reported before any request is served. If a later attempt fails permanently, the task
     /// begins the shutdown and stores the error in the returned [`Failure`].
     pub(super) async fn begin(self) -> Result<Failure, StartError> {
+        if let Some(url) = &self.config.postgres.database_url {
+            self.spool.identity().recall(url.expose());
+        }
         let failure = Failure::default();
         let (tried, mut first) = watch::channel(false);
         self.spawn_attempts(tried, failure.clone());
@@ -150,6 +153,7 @@ impl Boot {
         let store = migrated(&self.pools).await?;
         // The broker derives some of its limits from the pool sizes.
         store.fit_pools_at_boot().await?;
+        self.spool.identify_database(&store, &mut *self.spool.files().await).await?;
         let stop = self.shutdown.soft().clone();
         let broker = Broker::start(store, &self.config, self.spool.clone(), self.memory.clone(), stop);
         // Load the maintenance switches (such as paused pops) now, so that they apply to the first request.

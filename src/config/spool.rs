@@ -26,4 +26,14 @@ pub struct SpoolConfig {
         default_value_t = 10_000
     )]
     pub records_per_file: usize,
+
+    /// Store in this broker's database the spooled messages that were confirmed for the database with this id. Without
+    /// it, they stay on the disk, and the log and "regent doctor" show the id
+    #[arg(long, env = "REGENT_FILE_BUFFER_ADOPT", value_name = "ID", value_parser = database_id)]
+    pub file_buffer_adopt: Option<String>,
+}
+
+fn database_id(text: &str) -> Result<String, &'static str> {
+    let is_id = text.len() == 12 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_id.then(|| text.to_ascii_lowercase()).ok_or("expected the 12 hexadecimal digits that regent doctor shows")
 }

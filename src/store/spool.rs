@@ -116,6 +116,12 @@ impl AppendTx {
 }
 
 impl Store {
+    /// The random tag in `queen.meta`, as 12 hexadecimal digits. A standby and a restored backup have the same one.
+    pub async fn database_tag(&self) -> StoreResult<String> {
+        let tag = sqlx::query_scalar::<_, i64>("SELECT id_tag FROM queen.meta").fetch_one(&self.pool);
+        Ok(format!("{:012x}", tag.timed("reading queen.meta").await? & 0xffff_ffff_ffff))
+    }
+
     /// The database's clock.
     pub async fn clock(&self) -> StoreResult<DateTime<Utc>> {
         sqlx::query_scalar("SELECT clock_timestamp()").fetch_one(&self.pool).timed("ping").await

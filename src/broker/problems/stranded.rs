@@ -1,5 +1,5 @@
-//! The spools that brokers have left behind. Such a problem lasts until a broker has drained the spool, or an operator
-//! dismisses it.
+//! The spools that brokers have left behind, or that belong to another database. Such a problem lasts until a broker has
+//! drained the spool, or an operator dismisses it.
 
 use uuid::Uuid;
 
@@ -7,6 +7,7 @@ use super::Problems;
 use super::kind::{Kind, counted};
 use crate::broker::concurrency::long_work;
 use crate::broker::error::BrokerResult;
+use crate::broker::spool::identity::ForeignMessages;
 use crate::store::problems::Problem;
 use crate::store::tenant_states::barrier::{AbandonedSpool, SpoolRow};
 
@@ -22,6 +23,26 @@ impl Problems {
             problems.retain(|problem| known.iter().any(|known| known.id == problem.id));
         }
         Ok(problems)
+    }
+
+    /// Reports the messages on this broker's disk that were confirmed for another database.
+    pub(super) fn foreign_spools(&self) -> Vec<Problem> {
+        let broker = self.peers.name();
+        let problem = |ForeignMessages { database, directory, messages }| {
+            let (directory, messages) = (directory.display(), messages as i64);
+            let found = format!(
+                "Broker {broker} does not store {} in {directory}, because the pushes were confirmed for another database.",
+                counted(messages, "spooled message")
+            );
+            let remedy = format!(
+                "Check REGENT_DATABASE_URL, and run a broker with the other database's URL on that directory. To store \
+                 the messages in this database instead, restart the broker with --file-buffer-adopt {database}."
+            );
+            let subject = format!("{broker}\0{directory}\0{database}");
+            let problem = Kind::SpoolStranded.of_cell(&subject, "A spool belongs to another database");
+            Problem { is_critical: true, ..problem.explained(found, remedy).sized(messages, "stranded") }
+        };
+        self.spool.identity().foreign_messages().into_iter().map(problem).collect()
     }
 
     /// Ends the problems of the spools that this broker has taken over and drained.

@@ -44,7 +44,7 @@ use crate::ids::Offset;
 use crate::metrics::SPOOL_RECORDS;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::spool::SpoolMark;
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, StoreResult};
 use crate::supervisor::count_pass;
 use routing::Route;
 
@@ -151,9 +151,8 @@ impl Drain {
                 false => Ok(()),
             };
             if found.is_ok() {
-                let measured = stop.run_until_cancelled(self.spool.clock().measure_if_unknown(&self.store)).await;
-                let Some(measured) = measured else { break };
-                found = measured;
+                let Some(prepared) = stop.run_until_cancelled(self.prepare(&mut files)).await else { break };
+                found = prepared;
                 kept.renew(&self.store, self.spool.backlog().records() > 0).await;
             }
             is_idle = files.is_empty();
@@ -179,12 +178,21 @@ impl Drain {
         Ok(())
     }
 
+    async fn prepare(&self, files: &mut Files) -> StoreResult<()> {
+        self.spool.clock().measure_if_unknown(&self.store).await?;
+        self.spool.identify_database(&self.store, files).await
+    }
+
     /// Drains every file once, oldest first. To preserve order, a partition that is blocked in one file is also skipped
     /// in later files.
     async fn pass(&self, files: &mut Files, kept: &mut KeptHashes, stop: &CancellationToken) -> Result<(), String> {
         let round = self.spool.backlog().round();
         let (mut nth, mut ended) = (0, Ok(()));
         while let Some(draining) = files.waiting.get_mut(nth) {
+            if self.spool.identity().is_foreign(&draining.file) {
+                nth += 1;
+                continue;
+            }
             if !self.file(draining, round, kept, stop).await? {
                 return Ok(());
             }
@@ -217,7 +225,7 @@ impl Drain {
     }
 
     /// Stores the records of one spool file, except those of blocked partitions. Returns false if shutdown, a full
-    /// disk or maintenance mode interrupted the work.
+    /// disk, maintenance mode or a possible change of the database interrupted the work.
     async fn file(
         &self,
         draining: &mut Draining,
@@ -226,7 +234,8 @@ impl Drain {
         stop: &CancellationToken,
     ) -> Result<bool, String> {
         let backlog = self.spool.backlog();
-        let is_over = || stop.is_cancelled() || self.spool.maintenance();
+        let is_identified = || self.spool.identity().is_confirmed_in(self.store.generation().current());
+        let is_over = || stop.is_cancelled() || self.spool.maintenance() || !is_identified();
         while draining.tried != Some((round, draining.file.bytes())) {
             if is_over() {
                 return Ok(false);

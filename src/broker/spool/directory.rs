@@ -7,7 +7,6 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
-use uuid::Uuid;
 
 /// The maximum number of brokers that can share one configured spool directory.
 const DIRECTORIES_MAX: usize = 64;
@@ -21,17 +20,16 @@ pub struct Directory {
     _lock: File,
 }
 
-/// The directories that may hold spool files: the configured directory, and a fallback in case it is unusable. If
-/// several brokers share a directory, each additional broker uses a numbered subdirectory.
+/// The directories that may hold spool files. If several brokers share the configured directory, each additional broker
+/// uses a numbered subdirectory.
 #[derive(Debug)]
 pub struct SpoolLocations {
     configured: PathBuf,
+    /// Where release 0.7.0 and older spooled if the configured directory was unusable. It is only drained.
     fallback: PathBuf,
 }
 
 impl SpoolLocations {
-    /// Derives the locations from the configured directory. The fallback path is deterministic, so a restarted broker
-    /// finds it again.
     pub fn new(configured: &Path) -> SpoolLocations {
         let absolute = std::path::absolute(configured).unwrap_or_else(|_| configured.to_owned());
         let name = xxhash_rust::xxh3::xxh3_64(absolute.as_os_str().as_encoded_bytes());
@@ -41,16 +39,11 @@ impl SpoolLocations {
 
     /// Locks the first directory that no other broker is using.
     pub fn lock(&self) -> io::Result<Directory> {
-        let error = match lock_first(&self.configured) {
-            Ok(directory) => return Ok(directory),
-            Err(error) => error,
-        };
-        let fallback = match create_private_dir(&self.fallback) {
-            Ok(()) if is_ours(&self.fallback) => self.fallback.clone(),
-            _ => std::env::temp_dir().join(format!("regent-spool-{}", Uuid::new_v4())),
-        };
-        tracing::warn!(%error, dir = %self.configured.display(), stand_in = %fallback.display(), "the spool directory is not usable; using a temporary directory instead");
-        lock_first(&fallback)
+        lock_first(&self.configured).map_err(|error| {
+            let directory = std::path::absolute(&self.configured).unwrap_or_else(|_| self.configured.clone());
+            let remedy = "Set --file-buffer-dir or --data-dir to a writable directory on persistent storage";
+            io::Error::new(error.kind(), format!("{} is not usable: {error}. {remedy}", directory.display()))
+        })
     }
 
     /// Iterates over all possible spool directories, whether or not they exist.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::backlog::Backlog;
 use super::directory::{Directory, SpoolLocations};
 use super::files::{SpoolFile, spool_files};
 use super::progress::Progress;
@@ -62,6 +63,21 @@ impl Draining {
             }
         }
     }
+
+    /// Removes the unstored records from `backlog`, because this broker will not store them. Returns their number.
+    pub(super) async fn release(&mut self, backlog: &Backlog) -> std::io::Result<u64> {
+        let mut released = 0;
+        while !self.progress.is_complete(self.file.bytes()) {
+            let piece = self.read(self.progress.next(|_| false)).await?;
+            for (name, records) in self.progress.take(piece, |_| false) {
+                backlog.remove(&name, records.len() as u64, records.iter().map(Record::size).sum());
+                backlog.unblock(&name);
+                self.progress.stored(&name, &records, records.len());
+                released += records.len() as u64;
+            }
+        }
+        Ok(released)
+    }
 }
 
 impl Files {
@@ -75,7 +91,7 @@ impl Files {
     ) -> i64 {
         let (mut loaded, mut next) = (Vec::new(), 0);
         for path in paths {
-            let file = match SpoolFile::open(path.clone(), directory.cloned()) {
+            let mut file = match SpoolFile::open(path.clone(), directory.cloned()) {
                 Ok(file) => file,
                 Err(error) => {
                     if self.unopened.insert(path.clone()) {
@@ -85,7 +101,13 @@ impl Files {
                 }
             };
             self.unopened.remove(&path);
-            let (first, last) = file.scan(found).unwrap_or((0, -1));
+            let mut database = None;
+            let positions = file.scan(&mut |record| {
+                database = database.take().or_else(|| record.header.database.clone());
+                found(record);
+            });
+            file.database = database;
+            let (first, last) = positions.unwrap_or((0, -1));
             next = next.max(last + 1);
             loaded.push((first, file));
         }
@@ -95,9 +117,10 @@ impl Files {
     }
 
     /// Loads the files that stopped brokers have left in the other spool directories. Also retries the files in this
-    /// broker's directory `own` that could not be opened before.
+    /// broker's directory `own` that could not be opened before. It leaves the `foreign` files alone.
     pub fn find_orphaned(
         unopened: HashSet<PathBuf>,
+        foreign: &HashSet<PathBuf>,
         places: &SpoolLocations,
         own: &Path,
         found: &mut dyn FnMut(&Record),
@@ -105,10 +128,12 @@ impl Files {
         let again = unopened.iter().filter(|path| path.parent() == Some(own)).cloned().collect();
         let mut left = Files { unopened, ..Files::default() };
         left.load(again, None, found);
-        for path in places.all().filter(|path| path != own && !spool_files(path).is_empty()) {
+        let orphans =
+            |dir: &Path| spool_files(dir).into_iter().filter(|path| !foreign.contains(path)).collect::<Vec<_>>();
+        for path in places.all().filter(|path| path != own && !orphans(path).is_empty()) {
             let Ok(directory) = Directory::lock(path) else { continue };
             tracing::info!(dir = %directory.path.display(), "taking over the spool files of a stopped broker");
-            left.load(spool_files(&directory.path), Some(&directory.into()), found);
+            left.load(orphans(&directory.path), Some(&directory.into()), found);
         }
         left
     }

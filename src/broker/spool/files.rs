@@ -31,6 +31,8 @@ const PAGE_BYTES: usize = 4096;
 pub struct SpoolFile {
     /// The id under which PostgreSQL records how much of this file has been stored.
     pub id: Uuid,
+    /// The tag of the only database that may receive the records (`identity.rs`).
+    pub database: Option<String>,
     path: PathBuf,
     /// The handle stays open, so the records remain readable even if the directory is moved or emptied.
     file: File,
@@ -58,7 +60,17 @@ impl SpoolFile {
     /// Returns the state of an empty file that is open for writing.
     fn new(id: Uuid, path: PathBuf, file: File) -> SpoolFile {
         let (bytes, has_failed_write, is_closed) = Default::default();
-        SpoolFile { id, path, file, bytes, has_failed_write, is_closed, is_inherited: false, _directory: None }
+        SpoolFile {
+            id,
+            database: None,
+            path,
+            file,
+            bytes,
+            has_failed_write,
+            is_closed,
+            is_inherited: false,
+            _directory: None,
+        }
     }
 
     /// Creates an empty spool file whose first record will have the sequence number `first`.
@@ -87,6 +99,10 @@ impl SpoolFile {
         }
         let (bytes, is_closed) = (AtomicU64::new(meta.len()), AtomicBool::new(true));
         Ok(SpoolFile { bytes, is_closed, is_inherited: true, _directory: directory, ..SpoolFile::new(id, path, file) })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// The length of the valid data in bytes.

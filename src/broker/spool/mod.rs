@@ -10,6 +10,7 @@ mod directory;
 pub mod draining;
 pub mod fences;
 pub mod files;
+pub mod identity;
 pub mod kept_hashes;
 mod progress;
 mod reader;
@@ -27,17 +28,20 @@ use indexmap::IndexMap;
 use tokio::sync::{Notify, oneshot};
 use uuid::Uuid;
 
+use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::config::SpoolConfig;
 use crate::ids::{Offset, QueueName};
+use crate::store::{Store, StoreResult};
 use backlog::{Admitted, Backlog, PartitionName};
 use clock::DatabaseClock;
 use directory::{Directory, SpoolLocations};
 use draining::{Draining, Files};
 use fences::Fences;
 use files::SpoolFile;
+use identity::Identity;
 use record::{Header, Record, Sealing};
 use writer::{Group, NewFiles, Writer, WriterCommand};
 
@@ -95,6 +99,7 @@ struct Inner {
     local: Encryption,
     backlog: Backlog,
     fences: Fences,
+    identity: Arc<Identity>,
     maintenance: AtomicBool,
     is_unavailable: AtomicBool,
     refused: AtomicU64,
@@ -122,8 +127,8 @@ pub struct SpoolStats {
 }
 
 impl Spool {
-    /// Opens the spool directory, loads the files of earlier runs, and starts the writer thread. If the directory is
-    /// unusable, a temporary directory is used instead. If it becomes unwritable later, each write fails.
+    /// Opens the spool directory, loads the files of earlier runs, and starts the writer thread. Fails if the
+    /// directory is unusable. If it becomes unwritable later, each write fails.
     pub fn open(dir: &Path, config: &SpoolConfig, encryption_key: Option<[u8; 32]>) -> std::io::Result<Spool> {
         let locations = SpoolLocations::new(dir);
         let directory = locations.lock()?;
@@ -137,10 +142,13 @@ impl Spool {
             None => local_key(&directory.path),
         };
         let (commands, received) = crossbeam_channel::bounded(COMMANDS_MAX);
-        let writer = Writer::new(directory.path.clone(), next, config.records_per_file.max(1), made.clone());
+        let identity = Arc::new(Identity::new(&directory.path, config.file_buffer_adopt.clone()));
+        let writer =
+            Writer::new(directory.path.clone(), next, config.records_per_file.max(1), made.clone(), identity.clone());
         std::thread::Builder::new().name("regent-spool".into()).spawn(move || writer.run(&received))?;
         let inner = Inner {
             fences: Fences::open(&directory.path),
+            identity,
             locations,
             directory,
             bytes_max: config.mib_max.saturating_mul(1 << 20),
@@ -167,6 +175,32 @@ impl Spool {
     /// The tenants whose pushes must be rejected because they are being moved or have moved away.
     pub fn fences(&self) -> &Fences {
         &self.inner.fences
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.inner.identity
+    }
+
+    /// Finds out which database `store` is connected to, unless that is known, and removes the files of other databases
+    /// from `files`.
+    pub async fn identify_database(&self, store: &Store, files: &mut Files) -> StoreResult<()> {
+        let (identity, generation) = (self.identity(), store.generation().current());
+        if !identity.is_confirmed_in(generation) {
+            let tag = store.database_tag().await?;
+            files.unopened.extend(long_work::run(|| identity.confirm(&tag, generation)));
+        }
+        let mut nth = 0;
+        while let Some(draining) = files.waiting.get_mut(nth) {
+            if identity.is_foreign(&draining.file)
+                && self.close(&draining.file, draining.file.bytes()).await
+                && let Ok(messages) = draining.release(self.backlog()).await
+            {
+                identity.add_foreign(&files.waiting.remove(nth).file, messages);
+            } else {
+                nth += 1;
+            }
+        }
+        Ok(())
     }
 
     pub fn clock(&self) -> &DatabaseClock {
@@ -351,8 +385,11 @@ impl Spool {
     pub async fn take_over(&self, files: &mut Files) {
         let (spool, unopened) = (self.clone(), files.unopened.clone());
         let search = move || {
-            let Inner { locations, directory, backlog, .. } = &*spool.inner;
-            Files::find_orphaned(unopened, locations, &directory.path, &mut |record| backlog.add_existing(record))
+            let Inner { locations, directory, backlog, identity, .. } = &*spool.inner;
+            let foreign = identity.foreign_paths();
+            Files::find_orphaned(unopened, &foreign, locations, &directory.path, &mut |record| {
+                backlog.add_existing(record)
+            })
         };
         match tokio::task::spawn_blocking(search).await {
             Ok(left) => files.adopt(left),
@@ -434,6 +471,7 @@ impl Spool {
             accepted_database_us: None,
             tried: message.tried.map(|offset| offset.0),
             headers: message.headers.map(str::to_owned),
+            database: None,
         };
         Ok(Record { header, payload })
     }

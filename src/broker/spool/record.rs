@@ -65,6 +65,10 @@ pub struct Header {
     /// The message's headers, as JSON text. Never encrypted.
     #[serde(rename = "h", skip_serializing_if = "Option::is_none", default)]
     pub headers: Option<String>,
+    /// The tag of the database for which the push was confirmed (`identity.rs`). Missing in files of older versions, and
+    /// if the broker had never reached its database.
+    #[serde(rename = "for", skip_serializing_if = "Option::is_none", default)]
+    pub database: Option<String>,
 }
 
 fn is_default(tenant: &TenantId) -> bool {
@@ -185,6 +189,7 @@ pub mod tests {
             accepted_database_us: None,
             tried: None,
             headers: None,
+            database: None,
         };
         Record { header, payload: payload.to_vec() }
     }

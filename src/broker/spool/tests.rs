@@ -16,7 +16,8 @@ fn message<'a>(partition: &'a str) -> Spooled<'a> {
 }
 
 fn open(dir: &Path) -> Spool {
-    Spool::open(dir, &SpoolConfig { file_buffer_dir: None, mib_max: 1, records_per_file: 10 }, None).unwrap()
+    let config = SpoolConfig { file_buffer_dir: None, mib_max: 1, records_per_file: 10, file_buffer_adopt: None };
+    Spool::open(dir, &config, None).unwrap()
 }
 
 /// While the disk fails, no message is reported as spooled. Once it works again, the spool recovers without a restart.

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::backlog::Admitted;
 use super::files::{AppendError, SpoolFile};
+use super::identity::Identity;
 use super::record::Record;
 use crate::broker::concurrency::memory::Held;
 
@@ -51,6 +52,7 @@ pub struct Writer {
     /// The file that is being appended to, and its number of records.
     active: Option<(Arc<SpoolFile>, usize)>,
     new_files: NewFiles,
+    identity: Arc<Identity>,
 }
 
 /// The new spool files that the drain task has not picked up yet, oldest first. They may still grow.
@@ -65,8 +67,8 @@ enum Failure {
 
 impl Writer {
     /// Creates a writer whose first record gets the sequence number `next`.
-    pub fn new(dir: PathBuf, next: i64, records_max: usize, new_files: NewFiles) -> Writer {
-        Writer { dir, next, records_max, active: None, new_files }
+    pub fn new(dir: PathBuf, next: i64, records_max: usize, new_files: NewFiles, identity: Arc<Identity>) -> Writer {
+        Writer { dir, next, records_max, active: None, new_files, identity }
     }
 
     /// Processes commands until all senders have been dropped.
@@ -119,11 +121,16 @@ impl Writer {
 
     fn append(&mut self, groups: &mut [Group]) -> Result<(), Failure> {
         let first = self.next;
+        let (database, record_tag) = self.identity.tags();
+        if let Some((outdated, _)) = self.active.take_if(|(file, _)| file.database != database) {
+            outdated.close();
+        }
         let (mut bytes, mut count) = (Vec::new(), 0);
         for record in groups.iter_mut().flat_map(|group| &mut group.records) {
             // A sequence number is never reused, even if the write fails.
             record.header.position = self.next;
             self.next += 1;
+            record.header.database.clone_from(&record_tag);
             record.encode(&mut bytes).map_err(Failure::Refused)?;
             count += 1;
         }
@@ -136,7 +143,11 @@ impl Writer {
         }
         let (file, records) = match self.active.take() {
             Some(active) => active,
-            None => (Arc::new(SpoolFile::create(&self.dir, first).map_err(|error| refused(&error))?), 0),
+            None => {
+                let mut file = SpoolFile::create(&self.dir, first).map_err(|error| refused(&error))?;
+                file.database = database;
+                (Arc::new(file), 0)
+            }
         };
         let is_new = file.bytes() == 0;
         if let Err(error) = file.append(&bytes) {

@@ -349,6 +349,7 @@ fn record_of(message: &StagedMessage) -> Record {
         accepted_database_us: Some(message.staged_at.timestamp_micros()),
         tried: None,
         headers: message.headers.clone(),
+        database: None,
     };
     Record { header, payload: message.payload.clone().unwrap_or_default().into_bytes() }
 }

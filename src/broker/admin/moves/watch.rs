@@ -121,7 +121,10 @@ impl TenantWatch {
             // Register this broker's spool in the database, then read `queen.tenant_states` again. If a tenant move
             // starts concurrently, either the move sees the spool and waits for it, or the second read sees the move.
             self.store.register_spool(record, self.spool.fences().earlier_ids()).await?;
-            long_work::run(|| self.spool.fences().forget_earlier_ids());
+            // The database of any foreign files still lists the spool under an earlier id.
+            if self.spool.identity().foreign_messages().is_empty() {
+                long_work::run(|| self.spool.fences().forget_earlier_ids());
+            }
             states = self.store.tenant_states(record).await?.0;
         }
         let fences = self.spool.fences();

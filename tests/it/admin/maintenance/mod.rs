@@ -7,6 +7,7 @@ mod histories;
 mod left_behind;
 mod modes;
 mod order;
+mod other_databases;
 mod outage;
 mod repeated_keys;
 
