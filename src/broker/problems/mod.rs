@@ -217,6 +217,7 @@ impl Problems {
     async fn check_broker(&self, passes: &mut Passes) -> BrokerResult<()> {
         let (name, spool) = (self.peers.name(), self.spool.stats());
         let mut problems = cell::spool(spool, name);
+        problems.extend(self.foreign_spools());
         problems.extend(cell::slow_database(&self.store, name).await?);
         problems.extend(self.limits.disk().space().and_then(cell::disk));
         problems.extend(self.limits.full_tenants().into_iter().map(cell::full_tenant));

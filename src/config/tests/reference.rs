@@ -105,7 +105,7 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
         &["LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"],
         "Search paths for shared libraries. The broker passes them on to its embedded PostgreSQL server, along with `PATH` and `TMPDIR`, and withholds the rest of its environment.",
     ),
-    (&["TMPDIR"], "Fallback directory for pushes saved during a database outage, if `--file-buffer-dir` is unusable."),
+    (&["TMPDIR"], "The broker also drains a spool that release 0.7.0 or older has left in this directory."),
     (&["NOTIFY_SOCKET"], "Set by systemd. The broker reports on this socket that it has started."),
     (&["TOKIO_WORKER_THREADS"], "Number of threads that handle requests. The default is one per CPU core."),
     (&["RUST_BACKTRACE"], "Set this to `1` to include a stack trace when the broker logs a panic."),
