@@ -185,7 +185,7 @@ impl Retention {
         let may_pack = self.recheck_ages().await?;
         let mut has_backlog = !may_pack;
         for what in [Aged::Segments, Aged::Hashes] {
-            if what == Aged::Hashes && (Instant::now() < hashes_at || self.store.are_hashes_kept().await?) {
+            if what == Aged::Hashes && (Instant::now() < hashes_at || !self.store.prepare_to_delete_hashes().await?) {
                 continue;
             }
             let remains = self.sweep(what, progress, stop).await?;
@@ -350,6 +350,7 @@ impl Retention {
             let page_started = Instant::now();
             let purged = self.store.purge_retention_history(self.history_days, HISTORY_ROWS).await?;
             let mut has_more = purged == HISTORY_ROWS.unsigned_abs();
+            has_more |= self.store.purge_spool_hashes(HISTORY_ROWS).await? == HISTORY_ROWS.unsigned_abs();
             if let Some(age) = self.config.partition_age() {
                 let (seen, gone) = self.store.remove_empty_partitions(age, CLEANUP_PARTITIONS).await?;
                 counter!(names::RETENTION_PARTITIONS).increment(gone.len() as u64);

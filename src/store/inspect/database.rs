@@ -126,7 +126,8 @@ impl Store {
                  count(*) FILTER (WHERE created_at > statement_timestamp() - interval '1 day') AS created_24h, \
                  min(last_write_at) FILTER (WHERE written) AS oldest_write_at, \
                  max(last_write_at) FILTER (WHERE written) AS newest_write_at \
-               FROM (SELECT *, last_offset >= 0 AS written FROM queen.log_partitions WHERE queue_id = q.id) p) p \
+               FROM (SELECT *, last_offset >= coalesce(initial_offset, 0) AS written \
+                 FROM queen.log_partitions WHERE queue_id = q.id) p) p \
              ORDER BY p.partitions DESC, q.name"
         ))
         .bind(&filter.queue)

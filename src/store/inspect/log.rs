@@ -60,13 +60,14 @@ fn range_of(name: Option<&str>) -> (&str, String) {
 }
 
 impl Store {
-    /// Returns the offset range of each (queue, partition), in the given order.
+    /// Returns the offset range of each (queue, partition), in the given order. A missing partition has an empty range
+    /// at the offset where it would start.
     pub async fn log_ends(&self, tenant: TenantId, names: &[(&str, &str)]) -> StoreResult<Vec<LogEnds>> {
         let (queues, partitions): (Vec<&str>, Vec<&str>) = names.iter().copied().unzip();
         let rows: Vec<(Option<i32>, Option<i64>, i64, i64)> = sqlx::query_as(concat!(
-            "SELECT q.id, p.id, coalesce(p.log_start, 0), coalesce(p.last_offset + 1, 0) \
+            "SELECT q.id, p.id, coalesce(p.log_start, q.initial_offset, 0), coalesce(p.last_offset + 1, q.initial_offset, 0) \
              FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS u (queue, name, nth) \
-             LEFT JOIN LATERAL (SELECT id FROM queen.queues q WHERE q.tenant = $1 AND q.name = u.queue LIMIT 1) q ON true \
+             LEFT JOIN LATERAL (SELECT id, initial_offset FROM queen.queues q WHERE q.tenant = $1 AND q.name = u.queue LIMIT 1) q ON true \
              LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id AND",
             newest!("name", "u.name"),
             ") p ON true ORDER BY u.nth",

@@ -235,10 +235,27 @@ impl AppendTx {
         found.iter().map(stored_hashes_of).collect()
     }
 
+    /// Returns the expired rows that overlap `span`, as far as retention has kept them for a spool.
+    pub async fn spool_hashes_in(&mut self, span: Span) -> StoreResult<Vec<StoredHashes>> {
+        let rows = sqlx::query(
+            "SELECT partition_id, base_offset, hashes, false AS dated, extract(epoch FROM clock_timestamp() - created_at)::float8 AS age \
+             FROM queen.spool_hashes WHERE partition_id = $1 AND base_offset BETWEEN coalesce((SELECT base_offset FROM queen.spool_hashes \
+               WHERE partition_id = $1 AND base_offset <= $2 ORDER BY base_offset DESC LIMIT 1), $2) AND $3",
+        )
+        .bind(span.partition.0)
+        .bind(span.first.0)
+        .bind(span.last.0)
+        .fetch_all(&mut *self.tx)
+        .timed("deduplication probe")
+        .await?;
+        rows.iter().map(stored_hashes_of).collect()
+    }
+
     /// Returns, for each partition, the offset below which both the messages and their hashes are deleted.
     pub async fn forgotten_below(&mut self, partitions: &[PartitionId]) -> StoreResult<Vec<Offset>> {
         let sql = concat!(
-            "SELECT coalesce((SELECT least(log_start, txns_start) FROM queen.log_partitions WHERE",
+            "SELECT coalesce((SELECT least(log_start, txns_start, (SELECT k.base_offset FROM queen.spool_hashes k \
+               WHERE k.partition_id = u.partition_id ORDER BY k.base_offset LIMIT 1)) FROM queen.log_partitions WHERE",
             crate::store::newest!("id", "u.partition_id"),
             "), 0) FROM unnest($1::bigint[]) WITH ORDINALITY AS u (partition_id, nth) ORDER BY u.nth"
         );
@@ -251,8 +268,9 @@ impl AppendTx {
     /// Returns the shift (`shared.rs`) of each row that has one, and whose messages retention has deleted.
     pub async fn shifts_of_deleted(&mut self, rows: &[StoredHashes]) -> StoreResult<Vec<Option<i64>>> {
         sqlx::query_scalar(
-            "SELECT (SELECT t.shifted_by::bigint FROM queen.log_txns t WHERE t.partition_id = u.id AND t.base_offset = u.base \
-               AND u.base < (SELECT p.log_start FROM queen.log_partitions p WHERE p.id = u.id)) \
+            "SELECT CASE WHEN u.base < (SELECT p.log_start FROM queen.log_partitions p WHERE p.id = u.id) THEN coalesce( \
+               (SELECT t.shifted_by FROM queen.log_txns t WHERE t.partition_id = u.id AND t.base_offset = u.base), \
+               (SELECT k.shifted_by FROM queen.spool_hashes k WHERE k.partition_id = u.id AND k.base_offset = u.base))::bigint END \
              FROM unnest($1::bigint[], $2::bigint[]) WITH ORDINALITY AS u (id, base, nth) ORDER BY u.nth",
         )
         .bind(rows.iter().map(|row| row.partition.0).collect::<Vec<_>>())

@@ -37,7 +37,7 @@ positional_row! {
         address: Option<RowAddress>,
         dedup_window_seconds: i32,
         encryption_enabled: bool,
-        last_offset: Option<i64>,
+        last_offset: i64,
         has_data: bool,
         last_write_at: Option<DateTime<Utc>>,
         last_id: Option<Uuid>,
@@ -55,7 +55,7 @@ impl ReadRow {
         let row = LockedPartition {
             id: PartitionId(self.partition_id),
             key: key.clone(),
-            last_offset: self.last_offset.map_or(Offset::NONE, Offset),
+            last_offset: Offset(self.last_offset),
             is_listed: self.has_data,
             is_new: self.address.is_none(),
             window_seconds: self.dedup_window_seconds,

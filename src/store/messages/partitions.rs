@@ -25,7 +25,7 @@ pub struct PartitionKey {
 pub struct LockedPartition {
     pub id: PartitionId,
     pub key: PartitionKey,
-    /// The offset of the newest message, or [`Offset::NONE`] before the first one.
+    /// The offset of the newest message, or the one before the offset that the first message will get.
     pub last_offset: Offset,
     /// Whether retention already tracks this partition's segments and hashes in `queen.log_age_lists`.
     pub is_listed: bool,
@@ -106,12 +106,23 @@ impl Store {
     /// and uses this after repeated conflicts with other pushes. `keys` must be sorted. Deleted queues are skipped.
     pub async fn create_partitions(&self, keys: &[PartitionKey]) -> StoreResult<()> {
         let (queues, names): (Vec<i32>, Vec<&str>) = keys.iter().map(|k| (k.queue.0, k.name.as_str())).unzip();
+        // A partition that this snapshot shows is left out. If retention deleted it just now, the offset would be outdated.
         sqlx::query(concat!(
-            "WITH wanted AS MATERIALIZED ( \
-               SELECT nextval('queen.log_partitions_id_seq') AS id, u.* FROM unnest($1::int[], $2::text[]) AS u (queue_id, name) \
-               WHERE u.queue_id = ANY (ARRAY (SELECT id FROM queen.queues WHERE id = ANY($1) \
-                 AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE))) ",
-            insert_partitions!("wanted", "last_offset", "-1")
+            "WITH kept AS MATERIALIZED (SELECT array_agg(id) AS ids, array_agg(initial_offset) AS bases FROM ( \
+               SELECT id, initial_offset FROM queen.queues WHERE id = ANY($1) \
+                 AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE) q), \
+             wanted AS MATERIALIZED ( \
+               SELECT nextval('queen.log_partitions_id_seq') AS id, u.queue AS queue_id, u.missing AS name, \
+                 k.bases[array_position(k.ids, u.queue)] AS base \
+               FROM kept k, unnest($1::int[], $2::text[]) AS u (queue, missing) \
+               WHERE u.queue = ANY (k.ids) AND (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue AND",
+            newest!("name", "u.missing"),
+            ") IS NULL) ",
+            insert_partitions!(
+                "wanted",
+                "last_offset, log_start, txns_start, initial_offset",
+                "base - 1, base, base, nullif(base, 0)"
+            )
         ))
         .bind(queues)
         .bind(names)
@@ -202,32 +213,33 @@ pub(in crate::store) async fn allot(
     let mut queues: Vec<i32> = keys.iter().map(|key| key.queue.0).collect();
     queues.sort_unstable();
     queues.dedup();
-    /// A result row holds either a queue's id and options (first three columns), or a new partition id (last column).
-    type Row = (Option<i32>, Option<i32>, Option<bool>, Option<i64>);
+    /// A result row holds either a queue's id and options (first four columns), or a new partition id (last column).
+    type Row = (Option<i32>, Option<i32>, Option<bool>, Option<i64>, Option<i64>);
     let rows: Vec<Row> = sqlx::query_as(
         "WITH kept AS MATERIALIZED ( \
-           SELECT id, dedup_window_seconds, encryption_enabled FROM queen.queues \
+           SELECT id, dedup_window_seconds, encryption_enabled, initial_offset FROM queen.queues \
            WHERE id = ANY($1) AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE SKIP LOCKED) \
-         SELECT id, dedup_window_seconds, encryption_enabled, NULL::bigint FROM kept \
-         UNION ALL SELECT NULL, NULL, NULL, nextval('queen.log_partitions_id_seq') FROM generate_series(1, $2)",
+         SELECT id, dedup_window_seconds, encryption_enabled, initial_offset, NULL::bigint FROM kept \
+         UNION ALL SELECT NULL, NULL, NULL, NULL, nextval('queen.log_partitions_id_seq') FROM generate_series(1, $2)",
     )
     .bind(&queues)
     .bind(keys.len() as i64)
     .fetch_all(tx)
     .timed("creating partitions")
     .await?;
-    let options: HashMap<i32, (i32, bool)> =
-        rows.iter().filter_map(|(queue, window, encrypts, ..)| Some(((*queue)?, ((*window)?, (*encrypts)?)))).collect();
+    let options_of =
+        |&(queue, window, encrypts, initial_offset, _): &Row| Some((queue?, (window?, encrypts?, initial_offset?)));
+    let options: HashMap<i32, (i32, bool, i64)> = rows.iter().filter_map(options_of).collect();
     if options.len() < queues.len() {
         return Ok(None);
     }
     let ids = rows.into_iter().filter_map(|(.., id)| id.map(PartitionId));
     let new = |(id, key): (PartitionId, &PartitionKey)| {
-        let (window_seconds, encrypts) = options.get(&key.queue.0).copied().unwrap_or_default();
+        let (window_seconds, encrypts, initial_offset) = options.get(&key.queue.0).copied().unwrap_or_default();
         LockedPartition {
             id,
             key: key.clone(),
-            last_offset: Offset::NONE,
+            last_offset: Offset(initial_offset - 1),
             is_listed: true,
             is_new: true,
             window_seconds,
@@ -245,6 +257,7 @@ pub(in crate::store) async fn allot(
 pub(in crate::store) struct NewPartition {
     pub id: i64,
     pub key: PartitionKey,
+    pub initial_offset: Offset,
     /// The offset of the last message that this transaction stores in the partition.
     pub last_offset: i64,
     /// The milliseconds between the commit times of the new partition's first and last segment.
@@ -264,6 +277,7 @@ pub(in crate::store) async fn create(
         .bind(rows.iter().map(|row| row.last_offset).collect::<Vec<_>>())
         .bind(LIST_MAX as i64)
         .bind(rows.iter().map(|row| row.lead_ms).collect::<Vec<_>>())
+        .bind(rows.iter().map(|row| row.initial_offset.0).collect::<Vec<_>>())
         .fetch_all(tx)
         .timed("creating partitions")
         .await?;

@@ -84,8 +84,8 @@ pub struct AppendTx {
     /// register it for retention.
     unlisted: Vec<i64>,
     rows: HashMap<PartitionId, LockedRow>,
-    /// Partitions that will be created if this transaction stores messages in them.
-    new: BTreeMap<PartitionKey, PartitionId>,
+    /// Partitions that will be created if this transaction stores messages in them, with their initial offsets.
+    new: BTreeMap<PartitionKey, (PartitionId, Offset)>,
 }
 
 /// The timeouts of an [`AppendTx`], and the names of its statements in errors and metrics.
@@ -197,7 +197,7 @@ impl AppendTx {
     /// if a queue has been deleted, or is locked by a concurrent change.
     pub async fn allocate_partitions(&mut self, keys: &[PartitionKey]) -> StoreResult<Option<Vec<LockedPartition>>> {
         let new = partitions::allot(&mut self.tx, keys).await?;
-        self.new.extend(new.iter().flatten().map(|p| (p.key.clone(), p.id)));
+        self.new.extend(new.iter().flatten().map(|p| (p.key.clone(), (p.id, p.last_offset.next()))));
         Ok(new)
     }
 
@@ -215,8 +215,14 @@ impl AppendTx {
         let ends: HashMap<PartitionId, (i64, i32)> = segments.iter().zip(leads).map(end).collect();
         let rows: Vec<NewPartition> = std::mem::take(&mut self.new)
             .into_iter()
-            .filter_map(|(key, id)| {
-                ends.get(&id).map(|&(last_offset, lead_ms)| NewPartition { id: id.0, key, last_offset, lead_ms })
+            .filter_map(|(key, (id, initial_offset))| {
+                ends.get(&id).map(|&(last_offset, lead_ms)| NewPartition {
+                    id: id.0,
+                    key,
+                    initial_offset,
+                    last_offset,
+                    lead_ms,
+                })
             })
             .collect();
         partitions::create(&mut self.tx, &rows).await

@@ -6,9 +6,7 @@ use uuid::Uuid;
 
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-
-/// The name of the `queen.loop_leases` row that pauses the deletion of old deduplication hashes.
-const HASHES: &str = "hashes";
+use crate::store::retention::spool_hashes::HASHES_LEASE;
 
 impl Store {
     /// Stops all brokers from deleting old deduplication hashes for the time `length`. A broker calls this while its
@@ -19,24 +17,13 @@ impl Store {
              VALUES ($1, $2, clock_timestamp() + make_interval(secs => $3)) \
              ON CONFLICT (name) DO UPDATE SET held_until = greatest(l.held_until, excluded.held_until)",
         )
-        .bind(HASHES)
+        .bind(HASHES_LEASE)
         .bind(Uuid::nil())
         .bind(length.as_secs_f64())
         .execute(&self.claims)
         .timed("holding a loop")
         .await?;
         Ok(())
-    }
-
-    /// Whether the deletion of old deduplication hashes is paused by [`Store::keep_hashes`].
-    pub async fn are_hashes_kept(&self) -> StoreResult<bool> {
-        sqlx::query_scalar(
-            "SELECT EXISTS (SELECT 1 FROM queen.loop_leases WHERE name = $1 AND held_until > clock_timestamp())",
-        )
-        .bind(HASHES)
-        .fetch_one(&self.claims)
-        .timed("holding a loop")
-        .await
     }
 
     /// Acquires or renews the exclusive right to run the background task `name`, for the duration `length`. Returns

@@ -2,6 +2,9 @@
 //!
 //! Retention records emptied partitions in `queen.empty_partitions`, so they are found without a scan once their id
 //! hashes have expired.
+//!
+//! A removal raises the queue's `initial_offset` above the partition's offsets. Every new partition of the queue starts
+//! there, so the offsets of a name never repeat, although nothing is stored about the name.
 
 use std::time::Duration;
 
@@ -28,6 +31,7 @@ const UNUSED: &str = "SELECT p.id, p.queue_id FROM queen.log_partitions p \
        AND (SELECT q.fenced FROM queen.queues q WHERE q.id = p.queue_id) IS NOT TRUE \
        AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.spool_hashes h WHERE h.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
          AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
@@ -112,12 +116,14 @@ impl Store {
         let locked = lock_cursors_of(&mut tx, &locked).await?;
         // Check the partitions in a new statement, so that its snapshot includes everything committed before they were
         // locked.
-        let gone: Vec<(i64, i32)> = sqlx::query_as(UNUSED)
+        let mut gone: Vec<(i64, i32)> = sqlx::query_as(UNUSED)
             .bind(&locked)
             .bind(age.as_secs_f64())
             .fetch_all(&mut *tx)
             .timed("removing partitions")
             .await?;
+        let raised = raise_initial_offsets(&mut tx, &gone).await?;
+        gone.retain(|(_, queue)| raised.contains(queue));
         let (gone, queues): (Vec<i64>, Vec<i32>) = gone.into_iter().unzip();
         sqlx::query(
             "INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages) \
@@ -133,6 +139,27 @@ impl Store {
         tx.commit().timed("commit of retention").await?;
         Ok((gone, queues))
     }
+}
+
+/// Makes the queues start their new partitions above the offsets of `partitions`, which are pairs of a locked partition and
+/// its queue. Returns the queues for which that now holds. It skips locked queues, which precede partitions in the lock order.
+async fn raise_initial_offsets(tx: &mut Connection, partitions: &[(i64, i32)]) -> StoreResult<Vec<i32>> {
+    let (partitions, queues): (Vec<i64>, Vec<i32>) = partitions.iter().copied().unzip();
+    sqlx::query_scalar(
+        "WITH free AS MATERIALIZED ( \
+           SELECT id FROM queen.queues WHERE id = ANY($2) AND NOT fenced ORDER BY id FOR NO KEY UPDATE SKIP LOCKED), \
+         removed AS MATERIALIZED (SELECT queue_id, last_offset FROM queen.log_partitions WHERE id = ANY($1)), \
+         ends AS MATERIALIZED (SELECT queue_id, max(last_offset) + 1 AS next_offset FROM removed \
+           WHERE queue_id IN (SELECT id FROM free) GROUP BY queue_id), \
+         raised AS (UPDATE queen.queues q SET initial_offset = e.next_offset FROM ends e \
+           WHERE q.id = ANY (ARRAY[e.queue_id]) AND q.initial_offset < e.next_offset) \
+         SELECT id FROM free",
+    )
+    .bind(partitions)
+    .bind(queues)
+    .fetch_all(tx)
+    .timed("removing partitions")
+    .await
 }
 
 /// Locks the cursors of the given partitions, which the caller has locked. Returns the partitions whose cursors could

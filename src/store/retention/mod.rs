@@ -5,5 +5,6 @@ pub mod age_scan;
 pub mod empty_partitions;
 pub mod history;
 pub mod recheck;
+pub mod spool_hashes;
 pub mod steps;
 pub mod windows;

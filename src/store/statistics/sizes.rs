@@ -73,8 +73,8 @@ impl SizeScan {
     }
 
     async fn read_partitions(&mut self, store: &Store) -> StoreResult<()> {
-        let page: Vec<(i64, String, i64, i64)> = sqlx::query_as(concat!(
-            "SELECT p.id, p.name, p.log_start, p.last_offset FROM ",
+        let page: Vec<(i64, String, i64, i64, i64)> = sqlx::query_as(concat!(
+            "SELECT p.id, p.name, coalesce(p.initial_offset, 0), p.log_start, p.last_offset FROM ",
             descending_page!("$1", "$2::text", "$3", "$4"),
             "ORDER BY p.name DESC"
         ))
@@ -86,9 +86,9 @@ impl SizeScan {
         .timed("summing sizes")
         .await?;
         self.is_last_page = (page.len() as i64) < PAGE_PARTITIONS;
-        for (partition, name, log_start, last_offset) in page {
-            self.sizes.appended += last_offset + 1;
-            self.sizes.evicted += log_start;
+        for (partition, name, initial_offset, log_start, last_offset) in page {
+            self.sizes.appended += last_offset + 1 - initial_offset;
+            self.sizes.evicted += log_start - initial_offset;
             self.before = Some(name);
             // Measure from `log_start`, the first retained offset. While a long transaction is open, the index can
             // hold any number of deleted segments below it, and `LIMIT` does not bound the work of skipping them.

@@ -143,8 +143,9 @@ macro_rules! sums_over {
     ($head:expr, $partitions:expr, $positions:expr, $tail:literal) => {
         concat!(
             $head,
-            "count(p.id) AS partitions, coalesce(sum(p.last_offset + 1), 0)::bigint AS appended, \
-             coalesce(sum(p.log_start), 0)::bigint AS evicted, coalesce(sum(w.pending), 0)::bigint AS pending, \
+            "count(p.id) AS partitions, coalesce(sum(p.last_offset + 1 - coalesce(p.initial_offset, 0)), 0)::bigint AS appended, \
+             coalesce(sum(p.log_start - coalesce(p.initial_offset, 0)), 0)::bigint AS evicted, \
+             coalesce(sum(w.pending), 0)::bigint AS pending, \
              coalesce(sum(greatest(p.last_offset - greatest(c.handed, w.done), 0)), 0)::bigint AS undelivered, \
              coalesce(sum(c.waiting), 0)::bigint AS waiting, \
              coalesce(sum(least(c.leased, w.pending)), 0)::bigint AS processing, \
@@ -153,7 +154,7 @@ macro_rules! sums_over {
              coalesce(sum(w.pending) FILTER (WHERE c.held_until > statement_timestamp()), 0)::bigint AS held, \
              min(greatest(s.created_at, c.held_until)) \
                FILTER (WHERE w.pending > 0 AND (c.held_until > statement_timestamp()) IS NOT TRUE) AS deliverable_since, \
-             max(p.last_write_at) FILTER (WHERE p.last_offset >= 0) AS last_write_at, min(p.name) AS last ",
+             max(p.last_write_at) FILTER (WHERE p.last_offset >= coalesce(p.initial_offset, 0)) AS last_write_at, min(p.name) AS last ",
             $partitions,
             partition_backlog!(
                 concat!(

@@ -29,9 +29,10 @@ const MIXED_TIMERS: &str = "(SELECT 'the file is the export of one queue, but ha
 
 /// Rejects an import with huge offsets, which could overflow the statements that sum offsets over all tenants.
 const TOO_LARGE: &str = "(SELECT 'the offsets in the file are too large' FROM (SELECT id FROM queen.queues WHERE tenant = $1 OFFSET 0) q, \
-       LATERAL (SELECT id, log_start FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
-       LATERAL (SELECT sum(greatest(committed, abs(total_consumed))) AS total FROM queen.log_consumers WHERE partition_id = p.id) c \
-     HAVING sum(p.log_start + coalesce(c.total, 0)) > 1e15)";
+       LATERAL (SELECT id, log_start, coalesce(initial_offset, 0) AS base FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
+       LATERAL (SELECT sum(greatest(committed - p.base, abs(coalesce(total_consumed, committed)))) AS total \
+         FROM queen.log_consumers WHERE partition_id = p.id) c \
+     HAVING sum(p.log_start - p.base + coalesce(c.total, 0)) > 1e15)";
 
 /// Pairs each imported timer with the tenant's timer of the same name, unless one is a copy of the other. A transaction
 /// id that is a UUID counts as generated. A timer that fires once needs the same due time or the same delay.

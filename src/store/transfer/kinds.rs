@@ -100,6 +100,8 @@ pub(super) const PARTITION_LIMITS: [Field; 2] = [
     ("maxConcurrencyPerPartition", "nullif(t.max_concurrency_per_partition, 0)", "int"),
     ("maxRatePerPartition", "nullif(t.max_rate_per_partition, 0)", "float8"),
 ];
+/// The offset at which a partition started, or at which a queue's new partitions start. It is null instead of 0.
+pub(super) const INITIAL_OFFSET: Field = ("initialOffset", "nullif(t.initial_offset, 0)", "bigint");
 /// These fields of a replay never change, and are null if release 0.6.0 or older has stored it.
 pub(super) const LINEAGE: [Field; 3] = [
     ("failedGroup", "t.failed_group", "text"),
@@ -180,6 +182,7 @@ pub static QUEUE: Kind = Kind {
         ("maxStoredBytes", "(t.max_stored_bytes)", "bigint"),
         PARTITION_LIMITS[0],
         PARTITION_LIMITS[1],
+        INITIAL_OFFSET,
     ],
     // Files from earlier releases lack these fields.
     columns: &[
@@ -192,11 +195,13 @@ pub static QUEUE: Kind = Kind {
         ("max_stored_bytes", "coalesce(r.\"maxStoredBytes\", 0)"),
         ("max_concurrency_per_partition", "coalesce(r.\"maxConcurrencyPerPartition\", 0)"),
         ("max_rate_per_partition", "coalesce(r.\"maxRatePerPartition\", 0)"),
+        ("initial_offset", "coalesce(r.\"initialOffset\", 0)"),
         ("paused_groups", "ARRAY (SELECT name FROM unnest(r.\"pausedGroups\") AS name WHERE name IS NOT NULL)"),
     ],
     keys: 1,
     spread: 1,
     unique: "tenant, name",
+    valid: "coalesce(r.\"initialOffset\", 0) BETWEEN 0 AND 1e15",
     cascade: DELETE_QUEUES,
     ..KIND
 };
@@ -220,10 +225,12 @@ pub static PARTITION: Kind = Kind {
         ("firstOffset", "t.log_start", "bigint"),
         ("firstHashOffset", "t.txns_start", "bigint"),
         ("lastOffset", "t.last_offset", "bigint"),
+        INITIAL_OFFSET,
     ],
     keys: 2,
     spread: 2,
-    valid: "r.\"lastOffset\" < 1e15 AND r.\"firstOffset\" BETWEEN 0 AND r.\"lastOffset\" + 1 AND r.\"firstHashOffset\" >= 0",
+    valid: "r.\"lastOffset\" < 1e15 AND r.\"firstOffset\" BETWEEN 0 AND r.\"lastOffset\" + 1 AND r.\"firstHashOffset\" >= 0 \
+        AND coalesce(r.\"initialOffset\", 0) BETWEEN 0 AND r.\"firstOffset\"",
     cascade: DELETE_PARTITIONS,
     ..KIND
 };

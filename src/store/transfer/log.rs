@@ -80,14 +80,14 @@ const WRITE_PARTITIONS: &str = concat!(
          AND base_offset < CASE WHEN r.is_stale THEN 9223372036854775807 ELSE r.\"firstHashOffset\" END OFFSET 0) s \
        WHERE r.is_stale OR r.txns_start < r.\"firstHashOffset\"))), \
      changed AS (UPDATE queen.log_partitions p SET last_offset = r.stored, log_start = r.\"firstOffset\", \
-       txns_start = r.\"firstHashOffset\", last_write_at = r.\"lastWriteAt\", created_at = r.\"createdAt\" \
-       FROM compared r WHERE p.ctid = r.place), \
+       txns_start = r.\"firstHashOffset\", last_write_at = r.\"lastWriteAt\", created_at = r.\"createdAt\", \
+       initial_offset = r.\"initialOffset\" FROM compared r WHERE p.ctid = r.place), \
      fresh AS MATERIALIZED (SELECT * FROM compared WHERE place IS NULL), \
      inserted AS (",
     insert_partitions!(
         "fresh",
-        "last_offset, log_start, txns_start, last_write_at, created_at",
-        "stored, \"firstOffset\", \"firstHashOffset\", \"lastWriteAt\", nullif(\"createdAt\", \"lastWriteAt\")"
+        "last_offset, log_start, txns_start, initial_offset, last_write_at, created_at",
+        "stored, \"firstOffset\", \"firstHashOffset\", \"initialOffset\", \"lastWriteAt\", nullif(\"createdAt\", \"lastWriteAt\")"
     ),
     "), empty AS (INSERT INTO queen.empty_partitions (partition_id, look_at) \
        SELECT id, clock_timestamp() + interval '1 day' FROM compared WHERE \"firstOffset\" > \"lastOffset\" ON CONFLICT DO NOTHING) \

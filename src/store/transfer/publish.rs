@@ -201,6 +201,15 @@ impl Writer {
              ON CONFLICT (queue_id, name) DO NOTHING"
         );
         self.run(&keep_groups, to).await?;
+        // The partitions that the import does not bring must not repeat their offsets.
+        let keep_offsets = format!(
+            "UPDATE queen.queues q SET initial_offset = e.next_offset FROM (SELECT n.id, greatest( \
+               (SELECT initial_offset FROM queen.queues WHERE id = o.id), \
+               (SELECT max(p.last_offset) + 1 FROM queen.log_partitions p WHERE p.queue_id = o.id AND \
+                 (SELECT 1 FROM queen.log_partitions WHERE queue_id = n.id AND name = p.name LIMIT 1) IS NULL)) AS next_offset \
+             FROM {REPLACED} OFFSET 0) e WHERE q.id = ANY (ARRAY[e.id]) AND q.initial_offset < e.next_offset"
+        );
+        self.run(&keep_offsets, to).await?;
         // Delete the partitions first, so that a push waiting for their locks finds them gone. Then move the queues to
         // the temporary tenant before deleting them. Deleting a queue fires triggers that drop the stream queries and
         // spooled messages for its name, and the real tenant must keep those.

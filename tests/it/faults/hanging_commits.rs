@@ -215,3 +215,53 @@ async fn the_spool_warns_only_if_retention_has_left_no_trace_of_a_late_commit() 
     };
     tokio::join!(case(true), case(false));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_in_doubt_is_stored_once_however_long_its_spool_is_away() {
+    let case = async |commits: bool| {
+        let other = TestBroker::sweeping(Road::Fused).await;
+        let db = &other.db;
+        other.configure("q", json!({ "maxWaitTimeSeconds": 600 })).await;
+        prepare_to_hold_commits(db).await;
+        let proxy = Proxy::to(db).await;
+        let mut process = BrokerProcess::on_with(&proxy.url, &[("REGENT_SERVER_ID", "leaver")]).await;
+        let client = process.client();
+        client.push_ids("q", "p", ["before"]).await;
+        let holder = hold_commits(db).await.unwrap();
+        let (pushed, ()) = tokio::join!(client.push(json!([item("q", "late")])), async {
+            eventually(PATIENCE, async || db.lock_waits("%").await > 0).await;
+            proxy.go_down();
+        });
+        assert_eq!(pushed[0].status, "buffered");
+        process.kill();
+        if !commits {
+            db.execute(
+                "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
+                  WHERE datname = current_database() AND wait_event = 'advisory'",
+            )
+            .await;
+        }
+        holder.rollback().await.unwrap();
+        other.push_ids("q", "p", ["after"]).await;
+        db.execute("UPDATE queen.brokers SET last_seen = last_seen - interval '10 seconds' WHERE name = 'leaver'")
+            .await;
+        let rows = async |table: &str| db.row_counts().await[table];
+        db.age(7200).await;
+        eventually(PATIENCE, async || rows("log_segments").await + rows("log_txns").await == 0).await;
+
+        proxy.come_back();
+        process.restart().await;
+        let client = process.client();
+        eventually(3 * PATIENCE, async || client.get("/api/v1/status/buffers").await.json()["pending"] == 0).await;
+        assert_eq!(db.last_offset("q", "p").await, Some(2), "commits: {commits}");
+        assert!(!process.log().contains("may be stored twice"));
+
+        eventually(3 * PATIENCE, async || {
+            db.execute("DELETE FROM queen.loop_leases WHERE name = 'hashes'").await;
+            db.execute("UPDATE queen.undrained_spools SET needed_at = now() - interval '1 hour'").await;
+            rows("spool_hashes").await == 0
+        })
+        .await;
+    };
+    tokio::join!(case(true), case(false));
+}

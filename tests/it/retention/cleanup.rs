@@ -1,10 +1,13 @@
 //! Removal of empty partitions.
 
-use serde_json::json;
+use regent::ids::QueueId;
+use regent::store::messages::partitions::PartitionKey;
+use serde_json::{Value, json};
 
 use super::{history, pass, starts_at};
 use crate::admin::partition_pause::switch;
 use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::transfer::{export, import};
 
 /// A queue that evicts at once; partition `p` is emptied, and its deduplication window is over.
 async fn emptied() -> TestBroker {
@@ -57,7 +60,7 @@ async fn who_waits_for_a_removed_partition_is_served_by_the_next() {
     assert_eq!(parked.await.unwrap().ids(), ["new"]);
 }
 
-/// Long empty and unused: the row, its cursors and hashes go; a later push makes a new partition at offset 0.
+/// Long empty and unused: the row, its cursors and hashes go; a later push makes a new partition at the next offset.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_empty_partition_goes_and_comes_back_as_a_new_one() {
     let broker = emptied().await;
@@ -75,7 +78,7 @@ async fn a_long_empty_partition_goes_and_comes_back_as_a_new_one() {
     assert_eq!(report["totals"]["eventCount"], 1);
 
     let again = broker.push_ids("q", "p", ["a"]).await.remove(0);
-    assert_eq!((again.status.as_str(), again.offset), ("queued", Some(0)));
+    assert_eq!((again.status.as_str(), again.offset), ("queued", Some(1)));
     let after: i64 =
         sqlx::query_scalar("SELECT id FROM queen.log_partitions").fetch_one(&broker.db.pool).await.unwrap();
     assert_ne!(before, after);
@@ -183,4 +186,71 @@ async fn a_paused_partition_stays_until_it_is_resumed() {
     assert!(survives(&broker).await);
     switch(&broker, ("g", "q", "p"), "resume", json!({})).await.expect(200);
     assert!(!survives(&broker).await);
+}
+
+/// A queue whose only partition, `p`, was removed after the offsets 0 to 2.
+async fn removed() -> TestBroker {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    broker.configure("q", json!({ "maxWaitTimeSeconds": 600 })).await;
+    broker.push_ids("q", "p", ["a", "b", "c"]).await;
+    pass(&broker, 7_200).await;
+    eventually(PATIENCE, async || broker.db.row_counts().await["log_txns"] == 0).await;
+    broker.db.grow_old(None).await;
+    eventually(PATIENCE, async || is_gone(&broker).await).await;
+    broker
+}
+
+async fn fetch(broker: &TestBroker, offset: i64) -> Value {
+    let request = json!({ "entries": [{ "queue": "q", "partition": "p", "offset": offset }] });
+    broker.post_json("/api/v1/fetch", &request).await.expect(200).json()["entries"][0].take()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offsets_go_on_after_a_removal_whoever_creates_the_partition() {
+    for writer in ["push", "transaction", "sql", "separately"] {
+        let broker = removed().await;
+        assert_eq!(fetch(&broker, 3).await["highWatermark"], 3, "{writer}");
+        let item = json!({ "queue": "q", "partition": "p", "transactionId": "d", "payload": 1 });
+        match writer {
+            "transaction" => {
+                let request = json!({ "operations": [{ "type": "push", "items": [item] }] });
+                broker.post_json("/api/v1/transaction", &request).await.expect(200);
+            }
+            "sql" => broker.db.execute("SELECT queen.push('q', 'p', '1', transaction_id => 'd')").await,
+            _ => {
+                if writer == "separately" {
+                    let queue = sqlx::query_scalar("SELECT id FROM queen.queues").fetch_one(&broker.db.pool).await;
+                    let key = PartitionKey { queue: QueueId(queue.unwrap()), name: "p".into() };
+                    broker.db.store().await.create_partitions(&[key]).await.unwrap();
+                    assert!(!is_gone(&broker).await);
+                }
+                assert_eq!(broker.push(json!([item])).await[0].offset, Some(3), "{writer}");
+            }
+        }
+        eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(3)).await;
+        let again = broker.push(json!([item])).await.remove(0);
+        assert_eq!((again.status.as_str(), again.offset), ("duplicate", Some(3)), "{writer}");
+        assert_eq!(fetch(&broker, 3).await["records"][0]["transactionId"], "d", "{writer}");
+        assert_eq!(fetch(&broker, 2).await["error"], "OFFSET_OUT_OF_RANGE", "{writer}");
+
+        let sql = "SELECT appended, evicted, pending, consumed FROM queen.stats";
+        let figures = async || sqlx::query_as::<_, (i64, i64, i64, i64)>(sql).fetch_one(&broker.db.pool).await.unwrap();
+        let popped = broker.pop(&Pop::queue("q").group("g").all()).await;
+        assert_eq!(popped.ids(), ["d"], "{writer}");
+        assert!(broker.ack("g", popped.items("completed")).await[0].success, "{writer}");
+        broker.post("/api/v1/stats/refresh", "").await.expect(200);
+        assert_eq!(figures().await, (1, 0, 0, 1), "{writer}");
+        pass(&broker, 7_200).await;
+        starts_at(&broker.db, "p", 4).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_carries_the_offsets_of_removed_partitions() {
+    let (source, target) = (removed().await, TestBroker::start().await);
+    source.push_ids("q", "other", ["d"]).await;
+    import(&target, &[], &export(&source, &[]).await).await;
+    assert_eq!(target.push_ids("q", "p", ["e"]).await[0].offset, Some(3));
+    let sql = "SELECT initial_offset FROM queen.log_partitions WHERE name = 'other'";
+    assert_eq!(sqlx::query_scalar::<_, i64>(sql).fetch_one(&target.db.pool).await.unwrap(), 3);
 }

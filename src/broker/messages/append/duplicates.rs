@@ -248,7 +248,8 @@ impl Partition {
             None => self.locked.last_offset.next(),
             Some(recovered) => recovered,
         };
-        Some(Appended { queue: self.locked.key.queue, partition: self.id(), is_new: first == Offset(0) })
+        let is_new = first == Offset(0) || self.locked.is_new && first != Offset::NONE;
+        Some(Appended { queue: self.locked.key.queue, partition: self.id(), is_new })
     }
 
     /// The number of bytes that have not been compressed yet.

@@ -107,7 +107,7 @@ impl<'a> GuardedAppend<'a> {
     /// Returns the offset from which the cache lacks the partition's newest hashes, if it lacks any that are needed.
     fn missing_hashes(&self, row: &LockedPartition) -> Option<Offset> {
         let next = self.memory.next_offset(row.id);
-        (row.window_seconds != 0 && next <= row.last_offset).then_some(next)
+        (!row.is_new && row.window_seconds != 0 && next <= row.last_offset).then_some(next)
     }
 
     /// Reads the current state of the partitions, and caches their hashes. A result is `None` if the queue is deleted or
@@ -164,6 +164,7 @@ impl<'a> GuardedAppend<'a> {
         // Messages must sort by (millisecond, id). The statement checks that the clock has reached `read_at`.
         let first_id = parts.iter().find_map(|part| part.packed.ids.first().copied());
         let is_ordered = expected.last_id.is_some() && first_id > expected.last_id
+            || expected.is_new
             || expected.last_offset == Offset::NONE
             || expected.read_at >= next_millisecond(expected.last_write_at);
         let mut partition = Partition::new(expected, self.writing.zstd_level);

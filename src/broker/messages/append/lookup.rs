@@ -93,7 +93,7 @@ impl Append<'_> {
         }
         self.take_originals(parts, &runs).await?;
         if is_retry {
-            Box::pin(self.warn_of_unverifiable(parts, now_ms)).await?;
+            Box::pin(self.warn_of_unverifiable(parts)).await?;
         }
         Ok(())
     }

@@ -262,8 +262,8 @@ fn update_caches(
     for partition in partitions.iter().flatten() {
         if partition.window().is_zero() {
             unprobed.insert(partition.id());
-        } else if partition.locked().is_new && partition.last_offset() > Offset::NONE {
-            memory.start(partition.id(), partition.window(), now);
+        } else if partition.locked().is_new && partition.last_offset() > partition.locked().last_offset {
+            memory.start_new(partition.locked(), partition.window(), now);
         } else if partition.has_only_expired_keys() && stored.contains(&partition.id()) {
             memory.start_after(partition.locked(), partition.window(), now);
         }

@@ -49,7 +49,7 @@ enum Previous {
 impl OrderedSegments {
     pub(super) fn new(locked: &LockedPartition, zstd_level: i32) -> OrderedSegments {
         let previous = match locked.last_id {
-            _ if locked.last_offset == Offset::NONE => Previous::None,
+            _ if locked.is_new || locked.last_offset == Offset::NONE => Previous::None,
             Some(id) if locked.read_at < next_millisecond(locked.last_write_at) => Previous::Id(id),
             _ => Previous::Earlier,
         };

@@ -21,12 +21,11 @@ use crate::store::messages::shared::SHIFT_MAX;
 pub(super) const UNLIMITED_AGE: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Limits one read to 32 MiB of hashes.
 const SPANS_PER_READ: usize = 64;
-/// After this time, an empty partition may have been deleted, and its offsets started again.
-const PARTITION_CLEANUP_MIN: Duration = Duration::from_secs(86_400);
 
 impl Append<'_> {
     /// Returns the rows of hashes that start after a recorded offset, and contain the key of a retried message. Where
-    /// retention has deleted the hashes, it searches the segments instead, and records the messages that it finds.
+    /// the hashes have expired, it reads those kept for spools. It then also searches the segments, and records the
+    /// messages that it finds.
     pub(super) async fn search_retried(&mut self, parts: &[Part<'_>]) -> StoreResult<Vec<StoredHashes>> {
         let retried = parts.iter().filter(|part| !part.tried.is_empty()).map(|part| part.packed);
         let by_id: HashMap<Uuid, TransactionHash> =
@@ -36,9 +35,10 @@ impl Append<'_> {
         for spans in spans.chunks(SPANS_PER_READ) {
             let reads: Vec<HashesSince> = spans.iter().map(|(_, span)| rows_after_first(*span)).collect();
             let reads = self.tx.hashes_since(&reads).await?;
-            for (&(nth, span), read) in spans.iter().zip(reads) {
+            for (&(nth, span), mut read) in spans.iter().zip(reads) {
                 if read.earlier_at.is_none() {
                     self.search_segments(nth, Span { last: Offset(read.offsets.start.0 - 1), ..span }, &by_id).await?;
+                    read.rows.extend(self.tx.spool_hashes_in(span).await?);
                 }
                 rows.extend(read.rows.into_iter().filter(|row| row.hashes.iter().any(|hash| wanted.contains(hash))));
             }
@@ -71,7 +71,7 @@ impl Append<'_> {
     }
 
     /// Logs the retried messages that were not found, if retention may have deleted every trace of them.
-    pub(super) async fn warn_of_unverifiable(&mut self, parts: &[Part<'_>], now_ms: i64) -> StoreResult<()> {
+    pub(super) async fn warn_of_unverifiable(&mut self, parts: &[Part<'_>]) -> StoreResult<()> {
         let (mut retried, mut ids) = (Vec::new(), Vec::new());
         for part in parts {
             if let Some(partition) = self.partition(part.nth).filter(|_| !part.tried.is_empty()) {
@@ -82,12 +82,10 @@ impl Append<'_> {
         let starts = self.tx.forgotten_below(&ids).await?;
         for (part, start) in retried.into_iter().zip(starts) {
             let Some(partition) = self.partition_mut(part.nth) else { continue };
-            let may_be_recreated = part.waited(now_ms) >= PARTITION_CLEANUP_MIN;
+            let start = if partition.locked().is_new { partition.locked().last_offset.next() } else { start };
             let mut doubtful = Vec::new();
             for (index, (tried, id)) in part.tried.iter().zip(&part.packed.ids).enumerate() {
-                if tried.is_some_and(|at| may_be_recreated || (0..start.0).contains(&at.0))
-                    && partition.stored(part, index).is_none()
-                {
+                if tried.is_some_and(|at| (0..start.0).contains(&at.0)) && partition.stored(part, index).is_none() {
                     doubtful.push(id);
                 }
             }

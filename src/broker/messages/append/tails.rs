@@ -159,7 +159,7 @@ impl Tails {
         let written = Tail { last_offset, last_write_at: at, last_id: last.last_id, ..Tail::of(before, false) };
         let Some(tail) = self.by_key.get_mut(&key) else { return self.insert(key, written) };
         // For a stale entry, `before` comes from the database and not from this cache.
-        if tail.is_stale && !before.is_listed && before.last_offset > Offset::NONE {
+        if tail.is_stale && !before.is_new && !before.is_listed && before.last_offset > Offset::NONE {
             let idle = (at - before.last_write_at) * 3 / 4;
             self.emptied_after = self.emptied_after.into_iter().chain([idle]).min();
         }

@@ -61,6 +61,15 @@ fn period(partition: PartitionId, at: Second, length: Duration) -> u64 {
 }
 
 impl DedupMemory {
+    /// Starts an empty entry at the initial offset of a partition that a commit has just created.
+    pub fn start_new(&mut self, locked: &LockedPartition, window: Duration, now: Instant) {
+        self.start(locked.id, window, now);
+        if let Some(memory) = self.partitions.get_mut(&locked.id) {
+            let initial_offset = locked.last_offset.next().0;
+            (memory.first, memory.next) = (initial_offset, initial_offset);
+        }
+    }
+
     /// Starts an empty entry at the end of a partition whose keys have all left `window`, unless its entry is current.
     /// A commit must have confirmed `locked`.
     pub fn start_after(&mut self, locked: &LockedPartition, window: Duration, now: Instant) {

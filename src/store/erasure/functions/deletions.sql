@@ -153,6 +153,7 @@ BEGIN
     SELECT coalesce(max(next), greatest(segments_end, p.txns_start)), work + count(*) INTO hashes_end, work FROM gone;
     messages := segments_end - p.log_start;
     DELETE FROM queen.send_keys WHERE partition_id = p.id AND log_offset < segments_end;
+    DELETE FROM queen.spool_hashes WHERE partition_id = p.id AND base_offset < segments_end;
     IF messages > 0 OR hashes_end > p.txns_start THEN
         UPDATE queen.log_partitions SET log_start = segments_end, txns_start = hashes_end WHERE ctid = address;
     END IF;

@@ -102,7 +102,7 @@ WITH guarded AS (
   ),
   \if :registers
 wanted AS MATERIALIZED (
-  SELECT * FROM (SELECT unnest($1), unnest($21::int[]), unnest($22::text[]), unnest($4)) AS n (id, queue_id, name, count)
+  SELECT * FROM (SELECT unnest($1), unnest($21::int[]), unnest($22::text[]), unnest($3), unnest($4)) AS n (id, queue_id, name, base, count)
   -- Locks the queues against deletion. Waiting could deadlock with a transaction that waits for the partitions above.
   WHERE queue_id = ANY (ARRAY (
     SELECT id FROM queen.queues WHERE id = ANY ($21) AND NOT fenced AND cardinality(array_positions($13, id)) = 1
@@ -112,8 +112,10 @@ wanted AS MATERIALIZED (
     AND (SELECT set_config('queen.locks_keys', 'on', true) <> '')),
 -- Locks the partitions' keys and inserts those that do not exist yet. This is a copy of `insert_partitions!`.
 made AS (
-  INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, last_write_at, created_at) OVERRIDING SYSTEM VALUE
-  SELECT DISTINCT ON (queue_id, name COLLATE "C") id, queue_id, name, count - 1, statement_timestamp(), NULL::timestamptz
+  INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, log_start, txns_start, initial_offset, last_write_at,
+    created_at) OVERRIDING SYSTEM VALUE
+  SELECT DISTINCT ON (queue_id, name COLLATE "C") id, queue_id, name, base + count - 1, base, base, nullif(base, 0),
+    statement_timestamp(), NULL::timestamptz
   FROM wanted
   WHERE (queue_id, name) NOT IN (
     SELECT k.* FROM (
@@ -124,10 +126,10 @@ made AS (
 written AS MATERIALIZED (
   SELECT id, queue_id, base, count, bytes, frames, hashes, at, dated, log_start, txns_start FROM guarded
   UNION ALL
-  SELECT id, queue_id, 0, count, bytes, frames, hashes, statement_timestamp(),
-    coalesce(statement_timestamp() BETWEEN dated_from AND dated_until, false), 0, 0
-  FROM (SELECT unnest($1), unnest($21), unnest($4), unnest($7), unnest($8), unnest($9), unnest($10), unnest($11))
-    AS n (id, queue_id, count, bytes, frames, hashes, dated_from, dated_until)
+  SELECT id, queue_id, base, count, bytes, frames, hashes, statement_timestamp(),
+    coalesce(statement_timestamp() BETWEEN dated_from AND dated_until, false), base, base
+  FROM (SELECT unnest($1), unnest($21), unnest($3), unnest($4), unnest($7), unnest($8), unnest($9), unnest($10), unnest($11))
+    AS n (id, queue_id, base, count, bytes, frames, hashes, dated_from, dated_until)
   -- `IS TRUE` makes this a hash lookup instead of a nested loop.
   WHERE (id IN (SELECT id FROM made)) IS TRUE),
 -- Registers the partitions that had no segments (kind 0) or no hashes (kind 1).

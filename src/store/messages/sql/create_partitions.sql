@@ -4,13 +4,15 @@
 --   $1 ids bigint[]               $2 queue_ids int[]           $3 names text[]
 --   $4 last_offsets bigint[]      $5 list_max bigint (the most partitions per row of `log_age_lists`)
 --   $6 lead_ms int[] (the time between the commit times of a partition's first and last segment)
+--   $7 initial_offsets bigint[]
 WITH wanted AS MATERIALIZED (
-  SELECT * FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[], $6::int[])
-    AS n (id, queue_id, name, last_offset, lead_ms)),
+  SELECT * FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[], $6::int[], $7::bigint[])
+    AS n (id, queue_id, name, last_offset, lead_ms, base)),
 -- Locks the partitions' keys and inserts those that do not exist yet. This is a copy of `insert_partitions!`.
 made AS (
-  INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, last_write_at, created_at) OVERRIDING SYSTEM VALUE
-  SELECT DISTINCT ON (queue_id, name COLLATE "C") id, queue_id, name, last_offset,
+  INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, log_start, txns_start, initial_offset, last_write_at,
+    created_at) OVERRIDING SYSTEM VALUE
+  SELECT DISTINCT ON (queue_id, name COLLATE "C") id, queue_id, name, last_offset, base, base, nullif(base, 0),
     statement_timestamp() + lead_ms * interval '1 millisecond', CASE WHEN lead_ms > 0 THEN statement_timestamp() END
   FROM wanted
   WHERE (queue_id, name) NOT IN (

@@ -2,12 +2,14 @@
 -- its deduplication window. All of them come from one snapshot, so the hashes end exactly at `last_offset`.
 --
 -- Returns one row per row of hashes, and at least one per partition unless its queue is deleted or fenced. A missing
--- partition gets an unused id, and no `address`. `has_hashes` is false if hashes were left out.
+-- partition gets an unused id, no `address`, and the offset before its queue's `initial_offset`. `has_hashes` is false if
+-- hashes were left out.
 --
 --   $1 queue_ids int[]            $2 partition_names text[]
 --   $3 from_offsets bigint[] (the first offset whose hash is wanted, or NULL for no hashes)
 --   $4 hashes_max bigint (per partition)     $5 slack_seconds float8 (added to the window)
-SELECT u.ord, u.partition_id, u.address::text, u.dedup_window_seconds, u.encryption_enabled, u.last_offset, u.has_data,
+SELECT u.ord, u.partition_id, u.address::text, u.dedup_window_seconds, u.encryption_enabled,
+  coalesce(u.last_offset, u.initial_offset - 1) AS last_offset, u.has_data,
   u.last_write_at, u.last_id, statement_timestamp() AS clock, coalesce(u.last_offset - f.first < $4, false) AS has_hashes,
   t.base_offset, t.created_at, t.hashes, t.dated
 FROM (
@@ -21,7 +23,8 @@ FROM (
   FROM (SELECT unnest($1::int[]), unnest($2::text[]), unnest($3::bigint[]), generate_series(1, cardinality($1)))
     AS k (queue_id, name, from_offset, ord)
   CROSS JOIN LATERAL (
-    SELECT dedup_window_seconds, encryption_enabled FROM queen.queues WHERE id = k.queue_id AND NOT fenced OFFSET 0) q
+    SELECT dedup_window_seconds, encryption_enabled, initial_offset FROM queen.queues
+    WHERE id = k.queue_id AND NOT fenced OFFSET 0) q
   LEFT JOIN LATERAL (
     SELECT ctid AS address, id, last_offset, log_start, txns_start, last_write_at, last_id FROM queen.log_partitions
     WHERE queue_id = k.queue_id AND name BETWEEN k.name AND k.name ORDER BY name DESC LIMIT 1) p ON true

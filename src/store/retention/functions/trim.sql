@@ -1,7 +1,8 @@
 -- The part of a retention step that needs the partitions' locks (`steps.rs`).
 
 -- Deletes the segments (kind 0) or hashes (kind 1) of each partition from the offset in `starts` up to the one in `ends`, and returns the
--- partitions that it changed. It skips a partition that is locked, or no longer begins at its start.
+-- partitions that it changed. It skips a partition that is locked, or no longer begins at its start. Hashes that a spool may
+-- need move to `queen.spool_hashes` (`spool_hashes.rs`).
 --
 -- This is a function because the deletion needs a snapshot from after the locks were taken. Until then, a push can append, and a
 -- compaction can move the rows.
@@ -9,6 +10,7 @@ CREATE OR REPLACE FUNCTION queen.trim_partitions(kind int, ids bigint[], starts 
 RETURNS TABLE (trimmed_id bigint, is_empty boolean) LANGUAGE plpgsql STRICT AS $$
 DECLARE
     addresses tid[];
+    kept_until constant timestamptz := CASE kind WHEN 1 THEN (SELECT max(written_until) FROM queen.undrained_spools) END;
 BEGIN
     FOR attempt IN 1..2 LOOP
         -- Locks by ctid, because an index scan with SKIP LOCKED would continue through all old versions of a locked row.
@@ -34,7 +36,12 @@ BEGIN
         WHERE kind = 0 AND s.partition_id = ANY (ARRAY[m.id]) AND s.base_offset >= m.low AND s.base_offset < m.high),
     hashes AS (
         DELETE FROM queen.log_txns t USING moved m
-        WHERE kind = 1 AND t.partition_id = ANY (ARRAY[m.id]) AND t.base_offset >= m.low AND t.base_offset < m.high)
+        WHERE kind = 1 AND t.partition_id = ANY (ARRAY[m.id]) AND t.base_offset >= m.low AND t.base_offset < m.high
+        RETURNING t.*),
+    kept AS (
+        INSERT INTO queen.spool_hashes (partition_id, base_offset, created_at, hashes, shifted_by)
+        SELECT h.partition_id, h.base_offset, h.created_at, h.hashes, h.shifted_by FROM hashes h WHERE h.created_at <= kept_until
+        ON CONFLICT DO NOTHING)
     SELECT m.id, m.last_offset < m.high FROM moved m;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.trim_partitions TO PUBLIC;
