@@ -6,8 +6,8 @@
 
 use super::digests::{BUCKETS, Filter};
 use super::kinds::{
-    CURSOR, DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT,
-    PAUSED_UNTIL, Parent, QUEUE, STREAM_STATE, TIME,
+    CURSOR, DEAD_LETTER, DELIVERY, ERROR_OFFSET, Field, INITIAL_OFFSET, Kind, LINEAGE, PARTITION, PARTITION_LIMITS,
+    PAUSE_SET_AT, PAUSED_UNTIL, Parent, QUEUE, STREAM_STATE, TIME,
 };
 use crate::store::optional_name;
 
@@ -130,8 +130,9 @@ impl Kind {
         // The other cell may run the previous release, which must compute the same checksum. A last error, a pause and
         // limits per partition therefore count only where they are set.
         rest.retain(|field| ![ERROR_OFFSET, PAUSED_UNTIL].contains(field) && !PARTITION_LIMITS.contains(field));
-        // A replay's lineage never changes, and the start of a pause changes only with its end.
-        rest.retain(|field| !LINEAGE.contains(field) && *field != PAUSE_SET_AT);
+        // A replay's lineage and a partition's initial offset never change, and the start of a pause changes only with its end.
+        // A queue's initial offset counts where it is set.
+        rest.retain(|field| !LINEAGE.contains(field) && ![INITIAL_OFFSET, PAUSE_SET_AT].contains(field));
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
         let optional = match self {
             _ if *self == CURSOR => {
@@ -140,7 +141,10 @@ impl Kind {
             _ if self.has_last_error() => error.to_owned(),
             _ if *self == QUEUE => {
                 let limits = joined(PARTITION_LIMITS.iter().map(|(_, value, _)| (*value).to_owned()));
-                format!(" # CASE WHEN num_nonnulls({limits}) > 0 THEN {} ELSE 0 END", hash(&PARTITION_LIMITS))
+                format!(
+                    " # CASE WHEN num_nonnulls({limits}) > 0 THEN {} ELSE 0 END # t.initial_offset",
+                    hash(&PARTITION_LIMITS)
+                )
             }
             _ => String::new(),
         };
