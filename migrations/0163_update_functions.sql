@@ -1,0 +1,965 @@
+-- Only release 0.7.0 reads these columns. Without the defaults, it would take a later broker for an old one, and refuse follow-ups,
+-- replays and erasures.
+ALTER TABLE queen.brokers
+    ALTER knows_group_replays SET DEFAULT true,
+    ALTER knows_tenant_states SET DEFAULT true,
+    ALTER knows_job_queues SET DEFAULT true,
+    ALTER knows_waiting_jobs SET DEFAULT true,
+    ALTER present_since SET DEFAULT now();
+
+-- The columns upgraded_holder and partition_holder stay only because release 0.7.0 writes them.
+ALTER TABLE queen.letter_jobs DROP CONSTRAINT only_failed_group_needs_upgraded_broker, DROP CONSTRAINT partition_needs_upgraded_broker;
+
+-- Release 0.7.0 uses none of these.
+ALTER TABLE queen.clock DROP gap_from, DROP gap_until;
+DROP TABLE queen.log_ages;
+DROP FUNCTION queen.list_age, queen.spend_allowance, queen.refuse_options, queen.change_job(bigint, int, bigint, uuid, boolean);
+DELETE FROM queen.loop_leases WHERE name = 'retention';
+
+-- A database from release 0.1 has kept this name since its migration history moved to queen.migrations.
+-- IF EXISTS would log a notice for every other database.
+DO $$ BEGIN
+    IF to_regclass('queen._sqlx_migrations_pkey') IS NOT NULL THEN
+        ALTER INDEX queen._sqlx_migrations_pkey RENAME TO migrations_pkey;
+    END IF;
+END $$;
+
+-- Hashes of the group names and pop targets that a broker has recently served. It is NULL for release 0.7.0.
+ALTER TABLE queen.consumer_reports ADD COLUMN pop_keys bigint[];
+
+-- A bulk replay into one queue can select dead letters of that queue and of others. Unless the request has chosen, the former go
+-- to the group that failed, and the latter to all groups.
+ALTER TABLE queen.letter_jobs ADD COLUMN groups_depend_on_queue boolean NOT NULL DEFAULT false;
+
+-- The spools that may hold a message whose commit had an unknown outcome. Such a commit is dated before `written_until`.
+-- `needed_at` is the last time at which the spool had messages, or its broker was absent.
+CREATE TABLE queen.undrained_spools (
+    spool         uuid PRIMARY KEY,
+    written_until timestamptz NOT NULL,
+    needed_at     timestamptz NOT NULL
+) WITH (vacuum_truncate = off);
+
+-- The expired rows of log_txns that such a spool may still need.
+CREATE TABLE queen.spool_hashes (
+    partition_id bigint NOT NULL,
+    base_offset  bigint NOT NULL,
+    created_at   timestamptz NOT NULL,
+    hashes       bytea NOT NULL,
+    shifted_by   smallint,
+    PRIMARY KEY (partition_id, base_offset)
+) WITH (vacuum_truncate = off);
+CREATE INDEX spool_hashes_by_age ON queen.spool_hashes (created_at);
+
+-- Earlier transactions have dated their rows by a clock that was not behind.
+ALTER TABLE queen.clock ADD COLUMN first_in_doubt xid8 NOT NULL DEFAULT '0';
+
+-- The clock gained `seconds` between the readings `seen_at` and `corrected_at`, after it had been behind since the transaction `first_writer`.
+CREATE TABLE queen.clock_corrections (
+    seen_at      timestamptz PRIMARY KEY,
+    corrected_at timestamptz NOT NULL,
+    seconds      float8 NOT NULL,
+    first_writer xid8 NOT NULL,
+    writer       xid8 NOT NULL DEFAULT pg_current_xact_id()
+);
+CREATE INDEX clock_corrections_by_time ON queen.clock_corrections (corrected_at);
+
+-- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
+
+-- src/store/clock/functions/ages.sql
+CREATE OR REPLACE FUNCTION queen.writer_of(row_xmin xid) RETURNS xid8 LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    newest constant bigint := pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
+BEGIN
+    RETURN greatest(newest - ((newest - row_xmin::text::bigint) & 4294967295), 0)::text::xid8;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.writer_of TO PUBLIC;
+
+-- src/store/clock/functions/ages.sql
+CREATE OR REPLACE FUNCTION queen.aged_from(created_at timestamptz, row_xmin xid) RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    row_writer constant xid8 := queen.writer_of(row_xmin);
+BEGIN
+    RETURN least(created_at, statement_timestamp(),
+        (SELECT m.at FROM queen.clock_marks m WHERE m.writer > row_writer AND m.xmin = m.writer::xid ORDER BY m.writer LIMIT 1));
+END $$;
+GRANT EXECUTE ON FUNCTION queen.aged_from TO PUBLIC;
+
+-- src/store/clock/functions/corrections.sql
+CREATE OR REPLACE FUNCTION queen.seconds_behind(reading queen.clock) RETURNS float8 LANGUAGE sql IMMUTABLE AS $$
+    SELECT greatest(0, -reading.ahead_seconds,
+        CASE WHEN reading.seen_at < reading.back_from AND reading.trusted_to IS DISTINCT FROM reading.back_to
+             THEN date_part('epoch', reading.back_from - reading.back_to) END)
+$$;
+GRANT EXECUTE ON FUNCTION queen.seconds_behind TO PUBLIC;
+
+-- src/store/clock/functions/corrections.sql
+CREATE OR REPLACE FUNCTION queen.note_clock_correction() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    behind constant float8 := queen.seconds_behind(OLD);
+    gap constant float8 := date_part('epoch', NEW.seen_at - OLD.seen_at);
+BEGIN
+    IF behind > 0 AND gap > 5 THEN
+        -- A gap in which no broker saw a step is an outage, of which only a part can be a correction. The step back was measured too
+        -- small if it happened during an outage too.
+        INSERT INTO queen.clock_corrections (seen_at, corrected_at, seconds, first_writer)
+        VALUES (OLD.seen_at, NEW.seen_at, CASE WHEN NEW.stepped_at = NEW.seen_at THEN gap ELSE least(gap, 2 * behind) END, OLD.first_in_doubt)
+        ON CONFLICT DO NOTHING;
+    END IF;
+    IF queen.seconds_behind(NEW) = 0 AND clock_timestamp() >= NEW.seen_at THEN
+        NEW.first_in_doubt := pg_snapshot_xmin(pg_current_snapshot());
+        -- A correction that went too far must not keep its rows until the clock reaches its time.
+        IF behind > 0 OR gap < 0 THEN
+            UPDATE queen.clock_corrections SET corrected_at = NEW.seen_at WHERE corrected_at > NEW.seen_at;
+        END IF;
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION queen.note_clock_correction FROM PUBLIC;
+
+-- src/store/clock/functions/corrections.sql
+CREATE OR REPLACE FUNCTION queen.corrections_until(at timestamptz) RETURNS TABLE (corrected_at timestamptz, seconds float8, first_writer xid8)
+LANGUAGE sql STABLE AS $$
+    SELECT c.corrected_at, c.seconds, CASE WHEN c.xmin = c.writer::xid THEN c.first_writer ELSE '0' END FROM queen.clock_corrections c
+    UNION ALL
+    SELECT at, date_part('epoch', at - c.seen_at), c.first_in_doubt FROM queen.clock c
+    WHERE c.one AND c.seen_at < at - interval '5 seconds' AND queen.seconds_behind(c) > 0
+$$;
+GRANT EXECUTE ON FUNCTION queen.corrections_until TO PUBLIC;
+
+-- src/store/clock/functions/corrections.sql
+CREATE OR REPLACE FUNCTION queen.misdated_before(at timestamptz) RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN coalesce((SELECT max(corrected_at) FROM queen.corrections_until(at) WHERE corrected_at > '-infinity'), '-infinity');
+END $$;
+GRANT EXECUTE ON FUNCTION queen.misdated_before TO PUBLIC;
+
+-- src/store/clock/functions/corrections.sql
+CREATE OR REPLACE FUNCTION queen.corrected_time(stored timestamptz, row_xmin xid, at timestamptz) RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    row_writer constant xid8 := queen.writer_of(row_xmin);
+BEGIN
+    RETURN greatest(stored, (SELECT least(stored + make_interval(secs => sum(seconds)), max(corrected_at)) FROM queen.corrections_until(at)
+                             WHERE corrected_at > stored AND first_writer <= row_writer));
+END $$;
+GRANT EXECUTE ON FUNCTION queen.corrected_time TO PUBLIC;
+
+-- src/store/erasure/functions/deletions.sql
+CREATE OR REPLACE FUNCTION queen.erase_from_partition(e queen.erasures, address tid, wire_id uuid, rows_max bigint, OUT is_finished boolean,
+                                           OUT work bigint, OUT messages bigint, OUT dead_letters bigint, OUT released int[])
+LANGUAGE plpgsql AS $$
+DECLARE
+    -- After a step back of the clock, only the snapshot tells which segments are older.
+    since constant timestamptz := CASE WHEN e.erased_at <= clock_timestamp() THEN e.erased_at ELSE '-infinity' END;
+    p record;
+    c record;
+    has record;
+    last bigint;
+    segments_end bigint;
+    hashes_end bigint;
+    deleted bigint;
+BEGIN
+    SELECT * INTO p FROM queen.log_partitions WHERE ctid = address;
+    -- Commit times can be ahead of the clock, and transaction ids mean nothing in restored rows, so either test is enough.
+    last := CASE WHEN p.last_write_at < since THEN p.last_offset
+                 ELSE greatest(queen.last_skipped(p.id, p.log_start, p.last_offset, since, e.snapshot, e.origin),
+                               queen.last_skipped(p.id, p.log_start, p.last_offset, since, NULL, NULL)) END;
+    is_finished := true;
+    dead_letters := 0;
+    released := '{}';
+
+    -- An older broker leaves the last error behind when it moves a cursor.
+    UPDATE queen.log_consumers SET last_error = NULL WHERE ctid = ANY (ARRAY (
+        SELECT ctid FROM queen.log_consumers WHERE partition_id = p.id AND queen.error_offset(last_error) <= least(committed, last)
+        FOR NO KEY UPDATE SKIP LOCKED));
+    -- A locked cursor is left for a later step, because an application that calls queen.ack can hold it for long.
+    FOR c IN SELECT ctid, * FROM queen.log_consumers WHERE partition_id = p.id AND committed < last LOOP
+        PERFORM FROM queen.log_consumers WHERE ctid = c.ctid FOR NO KEY UPDATE SKIP LOCKED;
+        IF FOUND THEN
+            UPDATE queen.log_consumers SET committed = last,
+                total_consumed = coalesce(total_consumed, committed + 1) + CASE WHEN handed_out > committed THEN least(handed_out, last) - committed ELSE 0 END,
+                batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, not_before = NULL,
+                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, last_error = NULL,
+                handed_out = CASE WHEN handed_out > last THEN handed_out END, handed_at = CASE WHEN handed_out > last THEN handed_at END,
+                next_due = CASE WHEN handed_out > last THEN next_due END
+            WHERE ctid = c.ctid;
+        END IF;
+        IF NOT FOUND THEN
+            is_finished := false;
+        ELSIF num_nonnulls(c.worker_id, c.not_before, c.handed_out) > 0 THEN
+            released := released || c.group_id;
+        END IF;
+    END LOOP;
+
+    WITH gone AS (
+        DELETE FROM queen.log_segments WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM (SELECT ctid, sum(1 + payload_bytes / 4096) OVER (ORDER BY base_offset) - payload_bytes / 4096 AS nth
+                              FROM queen.log_segments WHERE partition_id = p.id AND base_offset BETWEEN p.log_start AND last
+                              ORDER BY base_offset LIMIT rows_max) s WHERE nth <= rows_max))
+        RETURNING base_offset + message_count AS next, payload_bytes)
+    SELECT coalesce(max(next), last + 1), coalesce(sum(1 + payload_bytes / 4096), 0) INTO segments_end, work FROM gone;
+    WITH gone AS (
+        DELETE FROM queen.log_txns WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.log_txns WHERE partition_id = p.id AND base_offset >= p.txns_start AND base_offset < segments_end
+            ORDER BY base_offset LIMIT rows_max))
+        RETURNING base_offset + octet_length(hashes) / 16 AS next)
+    SELECT coalesce(max(next), greatest(segments_end, p.txns_start)), work + count(*) INTO hashes_end, work FROM gone;
+    messages := segments_end - p.log_start;
+    DELETE FROM queen.send_keys WHERE partition_id = p.id AND log_offset < segments_end;
+    DELETE FROM queen.spool_hashes WHERE partition_id = p.id AND base_offset < segments_end;
+    IF messages > 0 OR hashes_end > p.txns_start THEN
+        UPDATE queen.log_partitions SET log_start = segments_end, txns_start = hashes_end WHERE ctid = address;
+    END IF;
+    IF messages > 0 AND segments_end > p.last_offset THEN
+        INSERT INTO queen.empty_partitions VALUES (p.id, clock_timestamp() + interval '1 day') ON CONFLICT DO NOTHING;
+    END IF;
+
+    -- One snapshot covers all tables, because a delivery can become a staged letter, and that a dead letter.
+    SELECT ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = p.id AND log_offset <= last LIMIT rows_max) AS deliveries,
+        ARRAY (SELECT id FROM queen.staged_letters WHERE partition_id = p.id AND log_offset <= last ORDER BY id LIMIT rows_max) AS staged,
+        ARRAY (SELECT id FROM queen.dead_letters WHERE partition_id = p.id AND log_offset <= last
+                 AND (log_offset >= 0 OR queen.precedes(failed_at, e.erased_at)) LIMIT rows_max) AS letters,
+        ARRAY (SELECT ctid FROM queen.message_events WHERE partition_id = p.id AND queen.precedes(at, e.erased_at) LIMIT rows_max) AS events,
+        ARRAY (SELECT id FROM queen.traces WHERE partition = wire_id AND tenant = e.tenant AND queen.precedes(created_at, e.erased_at)
+               LIMIT rows_max / 20 + 1) AS traces,
+        ARRAY (SELECT state_id FROM queen.stream_shards WHERE partition_id = p.id AND last >= 0) AS states
+    INTO has;
+    IF has.deliveries <> '{}' OR has.staged <> '{}' OR has.letters <> '{}' OR has.events <> '{}' OR has.traces <> '{}' THEN
+        is_finished := false;
+        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.deliveries WHERE ctid = ANY (has.deliveries) FOR UPDATE SKIP LOCKED));
+        GET DIAGNOSTICS deleted = ROW_COUNT;
+        DELETE FROM queen.staged_letters WHERE id = ANY (has.staged);
+        DELETE FROM queen.dead_letters WHERE id = ANY (has.letters);
+        GET DIAGNOSTICS dead_letters = ROW_COUNT;
+        DELETE FROM queen.message_events WHERE ctid = ANY (has.events);
+        PERFORM queen.delete_traces(has.traces);
+        work := work + deleted + dead_letters + cardinality(has.staged) + cardinality(has.events) + 20 * cardinality(has.traces);
+    END IF;
+    is_finished := is_finished AND least(segments_end, hashes_end) > last;
+
+    -- Stream state goes last and all at once, since no cutoff can divide it. A worker that has read it must lose its lease, or it
+    -- would write the state back.
+    IF is_finished AND has.states <> '{}' THEN
+        WITH ended AS (
+            UPDATE queen.log_consumers SET batch_end = NULL, worker_id = NULL, lease_expires_at = NULL
+            WHERE partition_id = p.id AND worker_id IS NOT NULL AND (SELECT name FROM queen.consumer_groups WHERE id = group_id) IN (
+                SELECT consumer_group FROM queen.stream_queries WHERE tenant = e.tenant AND state_id = ANY (has.states))
+            RETURNING group_id)
+        SELECT released || array_agg(group_id) INTO released FROM ended;
+        DELETE FROM queen.stream_shards WHERE partition_id = p.id;
+        DELETE FROM queen.stream_state WHERE partition_id = p.id;
+        GET DIAGNOSTICS deleted = ROW_COUNT;
+        work := work + deleted;
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.erase_from_partition TO PUBLIC;
+
+-- src/store/retention/functions/trim.sql
+CREATE OR REPLACE FUNCTION queen.trim_partitions(kind int, ids bigint[], starts bigint[], ends bigint[])
+RETURNS TABLE (trimmed_id bigint, is_empty boolean) LANGUAGE plpgsql STRICT AS $$
+DECLARE
+    addresses tid[];
+    kept_until constant timestamptz := CASE kind WHEN 1 THEN (SELECT max(written_until) FROM queen.undrained_spools) END;
+BEGIN
+    FOR attempt IN 1..2 LOOP
+        -- Locks by ctid, because an index scan with SKIP LOCKED would continue through all old versions of a locked row.
+        addresses := ARRAY (
+            SELECT (SELECT ctid FROM queen.log_partitions
+                    WHERE ctid = (SELECT ctid FROM queen.log_partitions WHERE id BETWEEN u.id AND u.id ORDER BY id DESC LIMIT 1)
+                    FOR NO KEY UPDATE SKIP LOCKED)
+            FROM unnest(ids) AS u (id));
+        EXIT WHEN attempt = 2 OR num_nonnulls(VARIADIC addresses) > 0;
+        -- Pushes can keep a partition locked almost constantly. Waiting blocks no other partition here, and the flush that releases
+        -- this one usually releases several.
+        PERFORM queen.await_partition(ids[1 + floor(random() * cardinality(ids))::int]);
+    END LOOP;
+
+    RETURN QUERY WITH moved AS (
+        UPDATE queen.log_partitions p
+        SET log_start = CASE kind WHEN 0 THEN u.high ELSE p.log_start END, txns_start = CASE kind WHEN 1 THEN u.high ELSE p.txns_start END
+        FROM unnest(addresses, starts, ends) AS u (address, low, high)
+        WHERE p.ctid = u.address AND u.low = CASE kind WHEN 0 THEN p.log_start ELSE p.txns_start END
+        RETURNING p.id, p.last_offset, u.low, u.high),
+    segments AS (
+        DELETE FROM queen.log_segments s USING moved m
+        WHERE kind = 0 AND s.partition_id = ANY (ARRAY[m.id]) AND s.base_offset >= m.low AND s.base_offset < m.high),
+    hashes AS (
+        DELETE FROM queen.log_txns t USING moved m
+        WHERE kind = 1 AND t.partition_id = ANY (ARRAY[m.id]) AND t.base_offset >= m.low AND t.base_offset < m.high
+        RETURNING t.*),
+    kept AS (
+        INSERT INTO queen.spool_hashes (partition_id, base_offset, created_at, hashes, shifted_by)
+        SELECT h.partition_id, h.base_offset, h.created_at, h.hashes, h.shifted_by FROM hashes h WHERE h.created_at <= kept_until
+        ON CONFLICT DO NOTHING)
+    SELECT m.id, m.last_offset < m.high FROM moved m;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.trim_partitions TO PUBLIC;
+
+-- src/store/staged/functions/new_groups.sql
+CREATE OR REPLACE FUNCTION queen.skip_staged(queue_ids integer[], partition_ids bigint[], offsets bigint[], writers xid8[]) RETURNS void
+LANGUAGE plpgsql SET lock_timeout = '500ms' AS $$
+DECLARE
+    run record;
+    address tid;
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared(1380404590, bucket) FROM (SELECT DISTINCT unnest(queue_ids) % 64 AS bucket ORDER BY 1) b;
+    -- A run is the first messages of a partition, up to the first one that was committed after the group registered.
+    -- Groups times partitions can be millions, which would never finish. Groups beyond the two limits receive the messages.
+    FOR run IN
+        WITH runs AS MATERIALIZED (
+            SELECT g.id AS group_id, r.* FROM (
+                SELECT queue_id, array_agg(partition_id) AS ids, array_agg(at) AS ats, array_agg(writer) AS xids,
+                    (array_agg(writer ORDER BY writer))[1] AS oldest
+                FROM unnest(queue_ids, partition_ids, offsets, writers) AS u (queue_id, partition_id, at, writer) GROUP BY 1) q,
+            LATERAL (
+                SELECT id, coalesce(snapshot, subscription_snapshot) AS seen FROM queen.consumer_groups
+                WHERE queue_id + 0 = q.queue_id AND mode = 'new' AND seeks IS NULL AND NOT fenced
+                  AND pg_snapshot_xmax(coalesce(snapshot, subscription_snapshot)) > q.oldest
+                  AND snapshot_origin = (SELECT queen.xid_origin())
+                LIMIT 500000 / cardinality(offsets) FOR KEY SHARE SKIP LOCKED) g,
+            LATERAL (
+                SELECT partition_id, min(at) AS first,
+                    coalesce(min(at) FILTER (WHERE NOT pg_visible_in_snapshot(writer, g.seen)) - 1, max(at)) AS last
+                FROM unnest(q.ids, q.ats, q.xids) AS m (partition_id, at, writer)
+                GROUP BY 1 HAVING max(at) - min(at) + 1 = count(*)) r
+            WHERE first <= last LIMIT 10000)
+        SELECT *, (partition_id, group_id) IN (
+            SELECT k.* FROM (SELECT array_agg(partition_id) AS ids, array_agg(group_id) AS groups FROM runs) a,
+                queen.lock_cursor_keys(a.ids, a.groups) k) AS has_cursor
+        FROM runs ORDER BY partition_id, group_id
+    LOOP
+        IF NOT run.has_cursor THEN
+            -- A partition that this transaction is about to create has no row yet.
+            INSERT INTO queen.log_consumers (partition_id, group_id, committed)
+            SELECT run.partition_id, g.id, run.last FROM queen.consumer_groups g
+            WHERE g.id = run.group_id AND g.seeks IS NULL AND run.first - 1 = coalesce((
+                SELECT queen.last_skipped(p.id, p.log_start, p.last_offset, queen.start_time(g.subscribed_at, g.registered_at),
+                                          g.snapshot, g.snapshot_origin)
+                FROM queen.log_partitions p WHERE p.id BETWEEN run.partition_id AND run.partition_id ORDER BY p.id DESC LIMIT 1), -1);
+            CONTINUE;
+        END IF;
+        -- Only a cursor that is directly before the run can move without passing a message that the group must receive.
+        SELECT ctid INTO address FROM queen.log_consumers
+        WHERE partition_id = run.partition_id AND group_id BETWEEN run.group_id AND run.group_id
+          AND greatest(handed_out, committed) = run.first - 1 AND worker_id IS NULL
+        ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+        -- A seek may have put the cursor there since the groups were read.
+        CONTINUE WHEN address IS NULL OR (SELECT seeks IS NOT NULL FROM queen.consumer_groups WHERE id = run.group_id);
+        -- On an unordered queue, earlier messages may be unfinished. `committed` then passes the run later, and counts it as consumed.
+        UPDATE queen.log_consumers SET committed = CASE WHEN committed = run.first - 1 THEN run.last ELSE committed END,
+            handed_out = CASE WHEN handed_out IS NOT NULL THEN run.last END, total_consumed = coalesce(total_consumed, committed + 1)
+        WHERE ctid = address;
+    END LOOP;
+EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+    -- Other pushes share this transaction. Delivering the messages is better than delaying those.
+    RETURN;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.skip_staged TO PUBLIC;
+
+-- src/store/staged/functions/push_checks.sql
+CREATE OR REPLACE FUNCTION queen.check_reserved_header(name text, value jsonb) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF name <> 'queen-wait' THEN
+        PERFORM queen.refuse_value(format('options.headers.%s: names that start with queen- are reserved', name));
+    ELSIF value <> '"earlier"' THEN
+        PERFORM queen.refuse_value('options.headers.queen-wait must be "earlier"');
+    END IF;
+END $$;
+REVOKE ALL ON FUNCTION queen.check_reserved_header FROM PUBLIC;
+
+-- src/store/unordered/functions/ages.sql
+CREATE OR REPLACE FUNCTION queen.last_expired(partition bigint, low bigint, high bigint, at timestamptz, seconds int) RETURNS bigint
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    cutoff constant timestamptz := at - make_interval(secs => seconds);
+    probe bigint;
+BEGIN
+    high := queen.last_older_than(partition, low, high, at, seconds);
+    IF high = low THEN
+        RETURN low;
+    ELSIF queen.misdated_before(at) <= cutoff THEN
+        RETURN high;
+    END IF;
+    WHILE low < high LOOP
+        probe := (low + high + 1) / 2;
+        IF (SELECT queen.corrected_time(created_at, xmin, at) FROM queen.log_segments WHERE partition_id = partition AND base_offset <= probe
+            ORDER BY base_offset DESC LIMIT 1) > cutoff THEN
+            high := probe - 1;
+        ELSE
+            low := probe;
+        END IF;
+    END LOOP;
+    RETURN low;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.last_expired TO PUBLIC;
+
+-- src/store/unordered/functions/cursors.sql
+CREATE OR REPLACE FUNCTION queen.release_after_staged_nack() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    due timestamptz;
+BEGIN
+    WITH released AS (
+        UPDATE queen.deliveries SET lease_id = NULL, is_final = false, receives = receives - 1,
+            started_at = least(started_at, statement_timestamp()), due_at = least(started_at, statement_timestamp())
+        WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE lease_id = OLD.worker_id AND partition_id + 0 = OLD.partition_id
+                                     AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = OLD.group_id) FOR UPDATE SKIP LOCKED))
+        RETURNING due_at)
+    SELECT min(due_at) INTO due FROM released;
+    IF due IS NOT NULL THEN
+        PERFORM queen.note_due(OLD.partition_id, OLD.group_id, due);
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.release_after_staged_nack FROM PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.find_next_due(partition bigint, reader int, due timestamptz, at timestamptz, handed_at timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql AS $$
+DECLARE
+    horizon constant timestamptz := at + CASE WHEN handed_at <= at + interval '5 seconds' THEN greatest(at - handed_at, interval '1 second')
+                                              ELSE interval '1 day' END;
+BEGIN
+    RETURN coalesce((SELECT due_at FROM queen.deliveries WHERE queen.index_key(group_id) = reader AND queen.index_key(partition_id) = partition
+                     AND queen.index_key(due_at) BETWEEN due AND horizon ORDER BY queen.index_key(due_at) LIMIT 1), horizon);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.find_next_due TO PUBLIC;
+
+-- src/store/unordered/functions/receipts.sql
+CREATE OR REPLACE FUNCTION queen.change_received(reader int, in_order boolean, partitions bigint[], offsets bigint[], leases uuid[],
+    received timestamptz[], seconds int[])
+RETURNS TABLE (entry int, outcome text) LANGUAGE plpgsql AS $$
+DECLARE
+    at timestamptz := clock_timestamp();
+    due timestamptz;
+    deleted int[];
+    retention int;
+    has_slots boolean;
+    stored timestamptz;
+    last_locked int;
+    d record;
+BEGIN
+    PERFORM FROM queen.consumer_groups WHERE id = reader AND (NOT fenced OR queen.check_queue(queue_id))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+    WITH named AS MATERIALIZED (
+        SELECT n, (SELECT ctid FROM queen.deliveries WHERE partition_id = partitions[n] AND group_id = reader AND log_offset = offsets[n]
+                       AND coalesce(lease_id = leases[n] AND due_at > at AND (xmax = '0' OR xmax = xmin), false) LIMIT 1) AS address
+        FROM generate_series(1, cardinality(partitions)) n WHERE seconds[n] IS NULL),
+    gone AS (DELETE FROM queen.deliveries r USING named WHERE r.ctid = address AND coalesce(r.lease_id = leases[n], false) RETURNING n)
+    SELECT array_agg(n) INTO deleted FROM gone;
+    IF cardinality(deleted) = cardinality(partitions) THEN
+        RETURN;
+    END IF;
+
+    SELECT CASE WHEN retention_enabled THEN retention_seconds END, max_concurrency_per_partition > 0 INTO retention, has_slots
+    FROM queen.queues WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader);
+    FOR entry IN
+        SELECT n FROM generate_series(1, cardinality(partitions)) n WHERE n <> ALL (coalesce(deleted, '{}')) ORDER BY partitions[n], offsets[n], n
+    LOOP
+        SELECT ctid, * INTO d FROM queen.deliveries WHERE partition_id = partitions[entry] AND group_id = reader AND log_offset = offsets[entry]
+        LIMIT 1 FOR UPDATE SKIP LOCKED;
+        at := clock_timestamp();
+        due := at + make_interval(secs => seconds[entry]);
+        stored := queen.stored_at(partitions[entry], offsets[entry]);
+        outcome := NULL;
+        IF (partitions[entry], offsets[entry]) = (partitions[last_locked], offsets[last_locked]) THEN
+            -- The changes of one message must keep their order.
+            outcome := 'locked';
+        ELSIF NOT FOUND AND EXISTS (SELECT FROM queen.deliveries WHERE partition_id = partitions[entry] AND group_id = reader
+                                    AND log_offset = offsets[entry]) THEN
+            outcome := 'locked';
+            last_locked := entry;
+        ELSIF NOT FOUND AND in_order AND EXISTS (SELECT FROM unnest(deleted) n WHERE n > entry AND leases[n] <> leases[entry]
+                                                 AND (partitions[n], offsets[n]) = (partitions[entry], offsets[entry])) THEN
+            -- In request order, this outdated receipt comes before the entry that has deleted the message.
+            outcome := 'expired';
+        ELSIF NOT FOUND THEN
+            PERFORM FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partitions[entry] AND partitions[entry] ORDER BY id DESC LIMIT 1) p
+            WHERE p.queue_id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader)
+                AND offsets[entry] > greatest(p.log_start - 1, (SELECT greatest(handed_out, committed) FROM queen.log_consumers
+                    WHERE partition_id = p.id AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1));
+            outcome := CASE WHEN FOUND THEN 'expired' ELSE 'gone' END;
+        ELSIF stored IS NULL OR retention > 0 AND stored <= at - make_interval(secs => retention)
+            AND queen.last_expired(partitions[entry], offsets[entry] - 1, offsets[entry], at, retention) = offsets[entry] THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+            outcome := CASE WHEN due IS NOT NULL THEN 'gone' END;
+        ELSIF coalesce(d.first_at, d.started_at) > received[entry]
+            OR in_order AND (d.lease_id IS DISTINCT FROM leases[entry] OR d.due_at <= at)
+            -- A message that has become visible has lost its slot, and needs a receive to get another.
+            OR has_slots AND due > at AND (d.lease_id IS NULL OR d.due_at <= at) THEN
+            outcome := 'expired';
+        ELSIF due IS NULL THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+        ELSIF due > received[entry] + interval '12 hours' THEN
+            outcome := 'too_long';
+        ELSE
+            UPDATE queen.deliveries SET lease_id = coalesce(lease_id, leases[entry]), started_at = at, due_at = due WHERE ctid = d.ctid;
+            -- A new lease can change the row's class in queen.due_class.
+            IF due < d.due_at OR d.lease_id IS NULL THEN
+                PERFORM queen.note_due(d.partition_id, reader, due);
+            END IF;
+        END IF;
+        IF outcome IS NOT NULL THEN
+            RETURN NEXT;
+        END IF;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.change_received TO PUBLIC;
+
+-- src/store/unordered/functions/receive.sql
+CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
+    seconds float8[], wanted int[], in_order boolean, target int, receives_max int, needs_cursors boolean, checks_timers boolean)
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8,
+    first_received timestamptz, at timestamptz)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    partitions bigint[] := candidates;
+    without_cursor bigint[];
+    options record;
+    visit record;
+    scan record;
+    marks timestamptz[];
+    due_classes int[];
+    holds_lock boolean := false;
+    has_lease boolean;
+    -- All messages of the partition up to these offsets are expired, are finished, have been delivered, and may be delivered.
+    expired bigint;
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    blocked_until timestamptz;
+    served_at timestamptz;
+    owners int[];
+    amount int;
+    redrives_left int := 100;
+    -- The last pop that may take from the current partition.
+    last_pop int;
+    has_yielded boolean;
+    has_more_due boolean;
+    is_limited boolean;
+    is_first_waiting boolean;
+    first_unfinished bigint;
+    -- These stay NULL unless the queue limits its partitions.
+    free record;
+    slots bigint;
+    redelivered bigint[];
+    slot_offsets bigint[];
+    bucket_full_at timestamptz;
+    must_save boolean;
+    limited_until timestamptz;
+BEGIN
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    IF checks_timers THEN
+        PERFORM FROM (SELECT t.tenant, t.queue FROM queen.timers t WHERE fire_at BETWEEN now() - interval '2 seconds' AND now()
+                      ORDER BY fire_at DESC LIMIT 100) t WHERE t.tenant = options.tenant AND t.queue = options.queue_name;
+        IF FOUND THEN
+            kind := 'timer_due';
+            RETURN NEXT;
+        END IF;
+    END IF;
+    IF cardinality(candidates) > 1 OR NOT others <@ candidates THEN
+        SELECT * INTO partitions, without_cursor FROM queen.receive_order(reader, candidates, others, in_order, options.retention);
+        IF needs_cursors AND without_cursor <> '{}' THEN
+            kind := 'no_cursor';
+            FOREACH partition IN ARRAY without_cursor LOOP
+                RETURN NEXT;
+            END LOOP;
+            RETURN;
+        END IF;
+    END IF;
+
+    pop := 1;
+    FOREACH partition IN ARRAY partitions LOOP
+        EXIT WHEN pop > pops;
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        at := visit.at;
+        IF visit.queue_id = queue AND visit.leased_until > at THEN
+            RETURN QUERY SELECT u.kind, partition, partition_name, NULL::int, 0::bigint, 0::bigint, attempt,
+                date_part('epoch', visit.leased_until - at), first_received, at FROM unnest(ARRAY['visited', 'limited']) AS u (kind);
+            CONTINUE;
+        ELSIF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL THEN
+            has_lease := queen.has_ordered_lease(partition, reader);
+            kind := CASE WHEN has_lease IS NULL AND visit.queue_id = queue THEN 'no_cursor' ELSE 'visited' END;
+            first := 0;
+            last := (has_lease IS FALSE)::int;
+            wait := CASE WHEN has_lease IS NOT NULL THEN 0.25 END;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        IF visit.handed_out IS NULL THEN
+            finished := delivered;
+        ELSE
+            SELECT log_offset - 1, is_waiting, visit.next_due INTO finished, is_first_waiting, due FROM queen.deliveries
+            WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed ORDER BY log_offset LIMIT 1;
+            IF NOT FOUND THEN
+                finished := visit.handed_out;
+            ELSIF is_first_waiting THEN
+                due := least(due, queen.wake_waiting(partition, reader, finished + 1, at));
+            END IF;
+        END IF;
+        expired := greatest(finished, visit.log_start - 1);
+        IF options.retention > 0 THEN
+            expired := queen.last_expired(partition, expired, visit.last_offset, at, options.retention);
+        END IF;
+        IF expired > finished OR visit.committed + 1 < visit.log_start THEN
+            delivered := greatest(delivered, expired);
+            visit.address := queen.skip_expired(partition, reader, visit, expired, coalesce(options.retention, 0));
+            finished := queen.finished_to(partition, reader, finished, delivered);
+        END IF;
+        IF options.limits_partitions THEN
+            free := queen.free_slots(partition, reader, visit, (SELECT sum(messages) FROM unnest(wanted) messages));
+            slots := free.slots;
+            redelivered := NULL;
+            slot_offsets := NULL;
+            bucket_full_at := NULL;
+        END IF;
+
+        -- First the messages whose visibility timeout has ended.
+        due := CASE WHEN finished < delivered THEN due END;
+        last_pop := CASE WHEN in_order THEN pop ELSE pops END;
+        blocked_until := NULL;
+        has_yielded := false;
+        has_more_due := false;
+        due_classes := NULL;
+        IF due <= at AND NOT in_order THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+            IF due <= at THEN
+                scan := queen.begin_due_scan(visit.address, due, at, queen.class_limits(0, receives_max));
+                marks := scan.marks;
+            END IF;
+        END IF;
+        IF (due <= at OR in_order AND finished < delivered) AND slots IS DISTINCT FROM 0 THEN
+            FOR kind, first, attempt, first_received, blocked_until IN
+                SELECT * FROM queen.receive_due(partition, reader, expired, delivered, visit.last_offset, options.delay, marks, at, in_order,
+                                                target, receives_max, redrives_left, reaper, leases, seconds, wanted, pop, last_pop, slots)
+            LOOP
+                has_more_due := kind = 'more_due';
+                EXIT WHEN has_more_due OR kind = 'blocked';
+                last := first;
+                RETURN NEXT;
+                IF kind = 'redrive' THEN
+                    redrives_left := redrives_left - 1;
+                ELSE
+                    has_yielded := true;
+                    wanted[pop] := wanted[pop] - 1;
+                    pop := pop + (wanted[pop] = 0)::int;
+                    IF slots IS NOT NULL THEN
+                        redelivered := redelivered || first;
+                        slots := slots - 1;
+                    END IF;
+                END IF;
+            END LOOP;
+        END IF;
+        IF due <= at AND in_order THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+        ELSIF due <= at THEN
+            SELECT * INTO due, visit.address, due_classes
+            FROM queen.end_due_scan(partition, reader, visit, scan, NOT has_yielded AND delivered >= visit.last_offset, due);
+        END IF;
+
+        first_unfinished := CASE WHEN finished < delivered THEN finished + 1 END;
+
+        -- Then new messages.
+        visible := greatest(delivered, visit.last_offset);
+        IF options.delay > 0 THEN
+            visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        END IF;
+        kind := 'leased';
+        attempt := 1;
+        first_received := at;
+        last := delivered;
+        owners := '{}';
+        WHILE pop <= last_pop AND last < least(visible, delivered + slots) AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last, delivered + slots - last);
+            first := last + 1;
+            last := last + amount;
+            RETURN NEXT;
+            has_yielded := true;
+            owners := owners || array_fill(pop, ARRAY[amount]);
+            due := least(due, at + make_interval(secs => seconds[pop]));
+            wanted[pop] := wanted[pop] - amount;
+            pop := pop + (wanted[pop] = 0)::int;
+        END LOOP;
+        IF slots IS NOT NULL THEN
+            SELECT * INTO slot_offsets, bucket_full_at, must_save, slots, limited_until
+            FROM queen.fill_slots(free, redelivered, finished, delivered, last, seconds, at);
+        END IF;
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, '{}', at, at);
+        END IF;
+
+        -- Partitions that are served together tie in queen.receive_order.
+        served_at := coalesce(served_at, at);
+        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due OR must_save THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END,
+                                    slot_offsets, bucket_full_at);
+        END IF;
+
+        IF in_order AND has_yielded THEN
+            blocked_until := at + make_interval(secs => seconds[last_pop]);
+        ELSIF visible < visit.last_offset THEN
+            due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
+        END IF;
+        kind := 'visited';
+        last := CASE WHEN blocked_until IS NULL THEN visible - delivered + (has_more_due OR due_classes <> '{}' IS TRUE)::int ELSE 0 END;
+        wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        first := first_unfinished;
+        is_limited := blocked_until IS NOT NULL AND (visit.last_offset > delivered OR has_more_due);
+        IF slots = 0 AND (last > 0 OR wait <= 0 OR is_limited) THEN
+            is_limited := true;
+            wait := date_part('epoch', greatest(limited_until, blocked_until) - at);
+        END IF;
+        last := least(last, slots);
+        -- A due row that another transaction has locked must not cause a busy loop.
+        IF wait <= 0 AND NOT has_yielded THEN
+            wait := 0.05;
+        END IF;
+        RETURN NEXT;
+        IF is_limited THEN
+            RETURN QUERY SELECT 'limited', partition, partition_name, NULL::int, first, last, attempt, wait, first_received, at;
+        END IF;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.receive_messages TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.take_messages(queue int, reader int, partitions bigint[], reaper uuid, leases uuid[], seconds float8[],
+    wanted int[], widths int[], shares int[], is_empty boolean[], fallback_deliveries_max int DEFAULT 0)
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    options record;
+    visit record;
+    scan record;
+    holds_lock boolean := false;
+    demand bigint;
+    -- All messages of the partition up to these offsets are finished, have been delivered, and may be delivered.
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    visible_at timestamptz;
+    due_classes int[];
+    blocked_until timestamptz;
+    redelivered_to int[];
+    owners int[];
+    final_pops int[] := '{}';
+    amount int;
+    is_first_waiting boolean;
+    first_unfinished bigint;
+    -- These stay NULL unless the queue limits its partitions.
+    free record;
+    slots bigint;
+    redelivered bigint[];
+    slot_offsets bigint[];
+    bucket_full_at timestamptz;
+    must_save boolean;
+    limited_until timestamptz;
+BEGIN
+    -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
+    IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
+        kind := 'visited';
+        first := 0;
+        wait := 0.02;
+        FOREACH partition IN ARRAY partitions LOOP
+            RETURN NEXT;
+        END LOOP;
+        RETURN;
+    END IF;
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    ELSIF fallback_deliveries_max > 0 AND options.deliveries_max = 0 THEN
+        options.deliveries_max := fallback_deliveries_max;
+    END IF;
+
+    FOREACH partition IN ARRAY partitions LOOP
+        demand := 0;
+        FOR n IN 1..pops LOOP
+            demand := demand + wanted[n];
+        END LOOP;
+        EXIT WHEN demand = 0;
+
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        IF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL OR visit.leased_until > visit.at THEN
+            kind := 'visited';
+            first := 0;
+            last := 0;
+            wait := NULL;
+            IF visit.queue_id = queue THEN
+                kind := CASE WHEN queen.has_ordered_lease(partition, reader) IS NULL THEN 'no_cursor' ELSE 'visited' END;
+                wait := coalesce(date_part('epoch', visit.leased_until - visit.at), 0.02);
+            END IF;
+            RETURN NEXT;
+            IF visit.queue_id = queue AND visit.leased_until > visit.at THEN
+                kind := 'limited';
+                pop := NULL;
+                RETURN NEXT;
+            END IF;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        due := visit.next_due;
+        IF visit.committed + 1 < visit.log_start THEN
+            visit.address := queen.skip_expired(partition, reader, visit, visit.log_start - 1, NULL);
+        END IF;
+        IF visit.handed_out IS NULL AND visit.attempt_end > delivered THEN
+            delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
+            due := visit.at;
+        END IF;
+        IF options.limits_partitions THEN
+            free := queen.free_slots(partition, reader, visit, demand);
+            slots := free.slots;
+            demand := least(demand, slots);
+            redelivered := NULL;
+            slot_offsets := NULL;
+            bucket_full_at := NULL;
+        END IF;
+
+        -- First the messages whose lease or retry delay has ended.
+        redelivered_to := NULL;
+        IF due <= visit.at THEN
+            due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
+            due_classes := NULL;
+        END IF;
+        IF due <= visit.at AND demand > 0 THEN
+            scan := queen.begin_due_scan(visit.address, due, visit.at, queen.class_limits(options.deliveries_max, receives_max => NULL));
+            FOR kind, pop, first, attempt IN
+                SELECT * FROM queen.take_due(partition, reader, visit, scan, delivered, demand, options.delay, reaper, leases, seconds,
+                                             wanted, shares, is_empty)
+            LOOP
+                last := first;
+                wait := NULL;
+                IF attempt > 1 THEN
+                    wait := (SELECT excused_attempts FROM queen.deliveries
+                             WHERE partition_id = partition AND group_id = reader AND log_offset = first LIMIT 1);
+                END IF;
+                RETURN NEXT;
+                CONTINUE WHEN kind = 'exhausted';
+                wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
+                is_empty[pop] := false;
+                redelivered_to := redelivered_to || pop;
+                IF slots IS NOT NULL THEN
+                    redelivered := redelivered || first;
+                    slots := slots - 1;
+                END IF;
+            END LOOP;
+            SELECT * INTO due, visit.address, due_classes
+            FROM queen.end_due_scan(partition, reader, visit, scan, redelivered_to IS NULL AND delivered >= visit.last_offset, due);
+        END IF;
+        IF due IS NULL THEN
+            finished := delivered;
+        ELSE
+            SELECT log_offset - 1, is_waiting INTO finished, is_first_waiting FROM queen.deliveries
+            WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed ORDER BY log_offset LIMIT 1;
+            IF NOT FOUND THEN
+                finished := delivered;
+                due := NULL;
+            ELSIF is_first_waiting THEN
+                -- The next statement delivers the message.
+                due := least(due, queen.wake_waiting(partition, reader, finished + 1, visit.at));
+                due_classes := ARRAY[queen.class_immediate()];
+            END IF;
+        END IF;
+
+        first_unfinished := CASE WHEN finished < delivered THEN finished + 1 END;
+
+        -- Then new messages.
+        visible := visit.last_offset;
+        visible_at := NULL;
+        IF options.delay > 0 AND delivered < visible THEN
+            SELECT * INTO visible, visible_at FROM queen.first_delayed(partition, delivered, demand, visit.at, options.delay);
+            visible := least(visible, visit.last_offset);
+        END IF;
+        owners := '{}';
+        attempt := 1;
+        last := delivered;
+        FOR n IN 1..pops LOOP
+            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n], delivered + slots - last);
+            IF amount > 0 THEN
+                pop := n;
+                first := last + 1;
+                last := last + amount;
+                kind := 'leased';
+                -- With a limit of 1, the first delivery is the last if the pop gets no other message.
+                IF options.deliveries_max = 1 AND amount = 1 AND is_empty[n] THEN
+                    kind := 'alone';
+                    wanted[n] := 1;
+                    final_pops := final_pops || n;
+                END IF;
+                RETURN NEXT;
+                owners := owners || array_fill(n, ARRAY[amount]);
+                wanted[n] := wanted[n] - amount;
+                is_empty[n] := false;
+                due := least(due, visit.at + make_interval(secs => seconds[n]));
+            END IF;
+            IF amount > 0 OR n = ANY (redelivered_to) THEN
+                widths[n] := widths[n] - 1;
+                wanted[n] := CASE WHEN widths[n] > 0 THEN wanted[n] ELSE 0 END;
+            END IF;
+        END LOOP;
+
+        IF slots IS NOT NULL THEN
+            SELECT * INTO slot_offsets, bucket_full_at, must_save, slots, limited_until
+            FROM queen.fill_slots(free, redelivered, finished, delivered, last, seconds, visit.at);
+        END IF;
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, final_pops, visit.at, NULL);
+            due := queen.save_visit(visit.address, finished, delivered, due, visit.at, slot_offsets, bucket_full_at);
+        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due OR must_save THEN
+            due := queen.save_visit(visit.address, finished, delivered, due,
+                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END, slot_offsets, bucket_full_at);
+        END IF;
+
+        kind := 'visited';
+        first := first_unfinished;
+        last := least(greatest(visible - delivered, 0), slots);
+        wait := date_part('epoch', least(due, visible_at) - visit.at);
+        IF slots = 0 AND (visible > delivered OR due <= visit.at) THEN
+            wait := date_part('epoch', limited_until - visit.at);
+            RETURN NEXT;
+            kind := 'limited';
+        ELSIF due <= visit.at THEN
+            -- Nothing announces the rollback of an application that has locked a due row, so the broker polls for it.
+            wait := 0.25;
+            blocked_until := CASE WHEN due_classes = ARRAY[queen.class_last_delivery()] AND last = 0
+                                  THEN queen.last_delivery_ends(reader, reaper, visit.at) END;
+            IF blocked_until IS NOT NULL THEN
+                kind := 'blocked';
+                RETURN NEXT;
+                kind := 'visited';
+                -- The broker polls one blocked partition at a time for the end of that delivery.
+                wait := date_part('epoch', least(visible_at, queen.find_next_due(partition, reader, visit.at, visit.at,
+                    least(visit.handed_at, visit.at - interval '5 seconds'))) - visit.at);
+            ELSIF due_classes <> '{}' THEN
+                last := last + 1;
+            END IF;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.take_messages TO PUBLIC;
+
+-- END functions
+
+CREATE TRIGGER note_correction BEFORE UPDATE ON queen.clock FOR EACH ROW EXECUTE FUNCTION queen.note_clock_correction();
+
+CREATE TRIGGER release_lease AFTER DELETE ON queen.staged_acks FOR EACH ROW
+    WHEN (OLD.comes_again AND NOT OLD.is_over AND NOT OLD.keeps_lease AND queen.is_unordered_lease(OLD.worker_id::text))
+    EXECUTE FUNCTION queen.release_after_staged_nack();
