@@ -359,6 +359,7 @@ impl Broker {
             queues: queues.clone(),
             known: known.clone(),
             peers: peers.clone(),
+            spool: spool.clone(),
             alarm: timer_fire.alarm.clone(),
             zstd_level: i32::from(config.push.zstd_level),
             requires_grant: config.state.quotas.require_grant,

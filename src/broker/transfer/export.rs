@@ -62,6 +62,18 @@ pub(super) fn slot(slots: &Arc<Semaphore>) -> BrokerResult<OwnedSemaphorePermit>
 }
 
 impl Transfers {
+    /// Fails while confirmed pushes are known to be in a spool, because an export would lack them.
+    pub async fn check_spools(&self) -> BrokerResult<()> {
+        // Other brokers report their spools only every few seconds, and fill them throughout push maintenance.
+        let (own, _) = self.spool.fences().spool();
+        if self.spool.maintenance() || self.spool.backlog().records() > 0 || self.store.has_other_spooled(own).await? {
+            let why = "the export would lack pushes that wait in a disk spool, or push maintenance is on; see regent doctor, \
+                       or export without them (--ignore-spools, or ignoreSpools=true)";
+            return Err(BrokerError::overloaded(why, 2));
+        }
+        Ok(())
+    }
+
     /// Begins the export of a tenant, or of one of its queues. Returns `None` if that queue does not exist.
     pub async fn export(&self, tenant: TenantId, queue: Option<&str>, decrypts: bool) -> BrokerResult<Option<Lines>> {
         let slot = slot(&self.slots.exports)?;

@@ -25,6 +25,7 @@ use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
+use crate::broker::spool::Spool;
 use crate::broker::timers::alarm::Alarm;
 use crate::ids::TenantId;
 use crate::store::Store;
@@ -47,6 +48,7 @@ pub struct Transfers {
     pub(super) queues: QueueDirectory,
     pub(super) known: GroupCaches,
     pub(super) peers: Peers,
+    pub(super) spool: Spool,
     pub(super) alarm: Alarm,
     pub(super) zstd_level: i32,
     pub(super) requires_grant: bool,

@@ -26,6 +26,9 @@ pub struct Export {
     /// Write encrypted payloads in plain text
     #[arg(long)]
     decrypt: bool,
+    /// Export although confirmed pushes wait in a broker's disk spool. The file then lacks them
+    #[arg(long)]
+    ignore_spools: bool,
 }
 
 impl Export {
@@ -69,6 +72,7 @@ impl Export {
             ("queue", self.queue.as_deref()),
             ("tenant", tenant.as_deref()),
             ("decrypt", self.decrypt.then_some("true")),
+            ("ignoreSpools", self.ignore_spools.then_some("true")),
         ];
         let (path, mut retry) = (format!("/api/v1/export{}", query(&parameters)), Retry::default());
         let mut download = loop {

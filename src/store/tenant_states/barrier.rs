@@ -126,6 +126,12 @@ impl Store {
         query.bind(id).bind(pending as i64).execute(&self.claims).timed(DURING).await.map(drop)
     }
 
+    /// Whether a spool other than `own` had messages at its last report.
+    pub async fn has_other_spooled(&self, own: Uuid) -> StoreResult<bool> {
+        let sql = "SELECT EXISTS (SELECT FROM queen.spools WHERE pending > 0 AND id <> $1)";
+        sqlx::query_scalar(sql).bind(own).fetch_one(&self.pool).timed(DURING).await
+    }
+
     /// Deletes a spool's row from `queen.spools`. Returns whether it existed.
     pub async fn delete_spool_record(&self, id: Uuid) -> StoreResult<bool> {
         let deleted = sqlx::query("DELETE FROM queen.spools WHERE id = $1").bind(id).execute(&self.pool);

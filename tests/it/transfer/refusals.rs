@@ -150,3 +150,23 @@ async fn an_export_fails_if_the_database_does_not_respond() {
     proxy.redirect(broker.db.upstream());
     eventually(PATIENCE, async || broker.get("/api/v1/export").await.status == 200).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_waits_for_the_pushes_in_the_spools() {
+    let broker = TestBroker::start().await;
+    let maintain = async |is_on: bool| {
+        broker.post("/api/v1/system/maintenance", format!(r#"{{"enabled": {is_on}}}"#)).await.expect(200);
+    };
+    broker.push_ids("q", "p", ["stored"]).await;
+    maintain(true).await;
+    broker.push_ids("q", "p", ["spooled"]).await;
+    assert!(broker.get("/api/v1/export").await.expect(429).text.contains("--ignore-spools"));
+    assert!(!export(&broker, &["--ignore-spools"]).await.contains("spooled"));
+    maintain(false).await;
+    assert!(export(&broker, &[]).await.contains("spooled"));
+
+    let stranded = "INSERT INTO queen.spools (id, broker_id, broker_name, directory, pending) \
+                    VALUES (gen_random_uuid(), gen_random_uuid(), 'gone', '/spool', 1)";
+    broker.db.execute(stranded).await;
+    broker.get("/api/v1/export").await.expect(429);
+}

@@ -26,6 +26,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[
             Parameter::new("queue", Kind::Text, "The queue to export; default: the whole tenant"),
             Parameter::new("decrypt", Kind::Boolean, "Write encrypted payloads in plain text"),
+            Parameter::new("ignoreSpools", Kind::Boolean, "Export although pushes wait in a disk spool"),
             TENANT,
         ]])
         .responses(&[LINES, ABSENT])
@@ -115,7 +116,11 @@ pub async fn export(state: AppState, caller: Caller, query: Query) -> ApiResult 
     // `?queue=` without a value selects the queue whose name is the empty string.
     let queue = query.name("queue")?.or(query.given("queue").then_some(""));
     let decrypts = query.boolean("decrypt")?.unwrap_or(false);
-    let lines = state.broker()?.transfers().export(caller.tenant, queue, decrypts).await?;
+    let transfers = state.broker()?.transfers();
+    if query.boolean("ignoreSpools")? != Some(true) {
+        transfers.check_spools().await?;
+    }
+    let lines = transfers.export(caller.tenant, queue, decrypts).await?;
     let absent =
         || envelope(StatusCode::NOT_FOUND, &format!("the queue {:?} does not exist", queue.unwrap_or_default()));
     Ok(lines.map_or_else(absent, streamed))
