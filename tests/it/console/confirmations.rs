@@ -54,6 +54,26 @@ async fn a_dead_letter_that_is_stored_late_with_an_earlier_time_stops_the_action
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_count_of_only_the_newest_dead_letters_is_called_a_lower_bound() {
+    let broker = TestBroker::start().await;
+    give_up(&broker, "q", "many", "g", &[("a", "x")]).await;
+    broker.db.execute(
+        "INSERT INTO queen.dead_letters (id, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, message_id,
+           transaction_id, payload, reason, retry_count, message_created_at, failed_at, is_encrypted)
+         SELECT gen_random_uuid(), queue_id, partition_id, n, group_name, queue_name, partition_name, message_id, n, '1', reason,
+           0, now(), now(), false
+         FROM queen.dead_letters, generate_series(1, 20000) n",
+    ).await;
+    give_up(&broker, "q", "few", "g", &[("b", "x")]).await;
+    for (partition, amount) in [("many", "at least 20,000"), ("few", "1")] {
+        let html = page(&broker, &format!("dead-letters?partition={partition}")).await.text;
+        assert_says(&html, &[&format!("Delete {amount}…")]);
+        let question = submit(&broker, "delete-letters", &fields_of(&html, "planned"), &[], 200).await;
+        assert_says(&question, &[&format!("Permanently delete {amount} dead letter")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_asks_again_once_if_messages_keep_arriving() {
     let broker = TestBroker::start().await;
     for action in ["empty-queue", "erase-partition", "delete-queue"] {
