@@ -10,7 +10,8 @@ use crate::broker::admin::dead_letters::causes::{SAMPLE, cause_of};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
 use crate::store::dead_letters::reasons;
-use crate::store::inspect::console::{LetterBurst, REASON_CHARS};
+use crate::store::inspect::console::REASON_CHARS;
+use crate::store::inspect::letter_bursts::LetterBurst;
 
 /// An error message is shortened to this many characters.
 const ERROR_CHARS: usize = 120;

@@ -8,6 +8,7 @@ pub mod database;
 pub mod doctor;
 pub mod groups;
 pub mod history;
+pub mod letter_bursts;
 pub mod log;
 pub mod messages;
 pub mod queues;
