@@ -1,7 +1,7 @@
 """Steps of `run` for what only a browser does to a list: ticks, refreshes, and long names on a narrow screen."""
 import re
+from functools import partial
 from typing import Any
-from urllib.parse import urlencode
 
 from console_site import until
 
@@ -73,24 +73,30 @@ def long_names_can_be_told_apart(walk: Any) -> None:
     walk.broker.push(queue, [{"partition": partition, "transactionId": LONG + "running", "payload": 1}])
     walk.broker.call("GET", f"/api/v1/pop/queue/{queue}?consumerGroup={group}&wait=true")
     walk.broker.call("POST", "/api/v1/kv", [{"op": "put", "ns": "long", "key": LONG + "key", "value": 1, "ttlSeconds": 7200}])
-    walk.broker.call("POST", "/api/v1/timers", [{"op": "schedule", "queue": queue, "timerKey": LONG + "timer", "delayMs": 3_600_000, "txn": "t", "payload": "e30="}])
-    pages = [("queues", {"text": LONG}), ("groups", {"text": LONG}), ("queue", {"name": queue}), ("group", {"queue": queue, "name": group}),
-             ("jobs", {"queue": queue}), ("messages", {"queue": queue}), ("dead-letters", {"partition": partition}),
-             ("message", {"queue": queue, "partition": partition, "id": f"{partition}-0"}), ("keys", {"ns": "long"}),
-             ("key", {"ns": "long", "key": LONG + "key"}), ("timers", {}), ("timers", {"queue": queue}), ("timer", {"queue": queue, "key": LONG + "timer"}),
-             ("test-queue", {"name": queue}), ("queue-options", {"name": queue}), ("", {})]
+    timer = {"op": "schedule", "queue": queue, "timerKey": LONG + "timer", "delayMs": 3_600_000, "txn": "t", "payload": "e30="}
+    walk.broker.call("POST", "/api/v1/timers", [timer])
+    addresses = [f"queues?text={LONG}", f"groups?text={LONG}", f"queue?name={queue}", f"group?queue={queue}&name={group}",
+                 f"jobs?queue={queue}", f"messages?queue={queue}", f"dead-letters?partition={partition}",
+                 f"message?queue={queue}&partition={partition}&id={partition}-0", "keys?ns=long", f"key?ns=long&key={LONG}key", "timers",
+                 f"timers?queue={queue}", f"timer?queue={queue}&key={LONG}timer", f"test-queue?name={queue}", f"queue-options?name={queue}"]
 
-    def is_readable(name: str) -> None:
+    def shows_long_name(address: str) -> bool:
+        walk.go(address)
+        return LONG in page.inner_text("main")
+
+    def check_readable(name: str) -> None:
         page.set_viewport_size({"width": 390, "height": 844})
         assert not (faults := page.evaluate(UNREADABLE, LONG)), f"{name}: {faults}"
         walk.look(f"long-{name}")
 
-    for name, query in pages:
-        until(f"a long name in {name}", lambda: walk.go(f"{name}?{urlencode(query)}") or not name or LONG in page.inner_text("main"))
-        is_readable(name or "overview")
+    for address in addresses:
+        until(f"a long name in {address}", partial(shows_long_name, address))
+        check_readable(address.split("?")[0])
+    walk.go()
+    check_readable("overview")
     walk.press("Control+k", LONG)
     walk.comes("#places", "consumer group of")
-    is_readable("jump")
+    check_readable("jump")
 
 
 STEPS = [ticks_follow_the_filters, a_replay_leaves_no_old_rows, a_list_under_the_pointer_says_that_it_is_old, long_names_can_be_told_apart]

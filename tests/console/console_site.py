@@ -1,5 +1,6 @@
 """What `console` looks at: a database, a broker with a day of work, a proxy."""
 import base64, hmac, http.client, http.server, json, os, pathlib, pwd, random, subprocess, sys, time
+from collections.abc import Callable
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "load-tests"))
@@ -17,7 +18,7 @@ def start(log, *command, **options):
     return child
 
 
-def until(what, attempt, seconds=120):
+def until(what: str, attempt: Callable[[], object], seconds: float = 120) -> object:
     deadline = time.monotonic() + seconds
     while not (found := attempt()):
         if time.monotonic() > deadline:
