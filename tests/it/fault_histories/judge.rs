@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::log::Lane;
-use super::plan::{A_LONG_LEASE, BY_LABEL, Fault, GROUPS, Plan};
+use super::plan::{A_LONG_LEASE, BY_LABEL, Fault, GROUPS, Plan, RAISED_OFFSET};
 use super::story::{Event, Moment, Pushed, Target, Told, What, short};
 
 /// The tolerance, in microseconds, for clock differences, lock waits and scheduling between a broker's decision and its
@@ -230,7 +230,7 @@ impl Judge<'_> {
         }
         for lane in self.lanes.iter().filter(|lane| self.deleted_until(lane.queue) > 0) {
             let first = self.deliveries(BY_LABEL, lane, wrong).first().map(|delivery| delivery.offsets[0]);
-            if let Some(first) = first.filter(|first| *first > 0) {
+            if let Some(first) = first.filter(|first| ![0, RAISED_OFFSET].contains(first)) {
                 wrong.push(format!("birth: who waited by label began at {first} of {}", short(&lane.id)));
             }
         }

@@ -52,6 +52,10 @@ async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
     let (plan, story) = (Plan::drawn(seed), Story::begin());
     let clients = Clients { plan: &plan, story: &story, brokers: stage.clients(), doubts_options: Cell::new(false) };
     clients.begin().await;
+    if seed % 4 < 2 {
+        let raise = sqlx::query("UPDATE queen.queues SET initial_offset = $1 WHERE name = ANY ($2)");
+        raise.bind(plan::RAISED_OFFSET).bind(plan.all_queues()).execute(&stage.db.pool).await.unwrap();
+    }
     let last_push = watch::Sender::new(false);
     let waiting = join_all((0..3).map(|way| clients.wait(way, &last_push)));
     let working = async {

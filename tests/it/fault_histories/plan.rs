@@ -123,6 +123,8 @@ pub enum Place {
 
 /// The seeds from this number to its double run on [`Place::Three`].
 pub const THREE_BROKER_SEEDS: u64 = 6_000_000_000;
+/// In half of the histories the partitions start here, as they would after retention has deleted one of their queue.
+pub const RAISED_OFFSET: i64 = 5_000_000_000;
 
 impl Place {
     pub fn of(seed: u64) -> Place {
