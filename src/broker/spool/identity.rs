@@ -8,8 +8,12 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
+use super::Spool;
+use super::draining::Files;
 use super::fences::replace;
 use super::files::SpoolFile;
+use crate::broker::concurrency::long_work;
+use crate::store::{Store, StoreResult};
 
 /// The hash of the database's address and the database's tag, as of the last contact.
 const DATABASE_FILE: &str = "spool.database";
@@ -47,6 +51,34 @@ pub struct ForeignMessages {
     pub messages: u64,
 }
 
+impl Spool {
+    pub fn identity(&self) -> &Identity {
+        &self.inner.identity
+    }
+
+    /// Finds out which database `store` is connected to, unless that is known, and removes the files of other databases
+    /// from `files`.
+    pub async fn identify_database(&self, store: &Store, files: &mut Files) -> StoreResult<()> {
+        let (identity, generation) = (self.identity(), store.generation().current());
+        if !identity.is_confirmed_in(generation) {
+            let tag = store.database_tag().await?;
+            files.unopened.extend(long_work::run(|| identity.confirm(&tag, generation)));
+        }
+        let mut nth = 0;
+        while let Some(draining) = files.waiting.get_mut(nth) {
+            if identity.is_foreign(&draining.file)
+                && self.close(&draining.file, draining.file.bytes()).await
+                && let Ok(messages) = draining.release(self.backlog()).await
+            {
+                identity.add_foreign(&files.waiting.remove(nth).file, messages);
+            } else {
+                nth += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Identity {
     pub(super) fn new(directory: &Path, adopted: Option<String>) -> Identity {
         Identity { directory: directory.to_owned(), adopted, state: Mutex::default() }
@@ -69,7 +101,7 @@ impl Identity {
     }
 
     /// Records the tag of the connected database, and returns the files that are no longer foreign. This blocks the thread.
-    pub(super) fn confirm(&self, tag: &str, generation: u64) -> Vec<PathBuf> {
+    fn confirm(&self, tag: &str, generation: u64) -> Vec<PathBuf> {
         let mut state = self.state.lock();
         let before = state.confirmed.replace((tag.to_owned(), generation));
         let is_saved = before.map(|(tag, _)| tag).or_else(|| state.recalled.clone()).is_some_and(|known| known == tag);
@@ -97,7 +129,7 @@ impl Identity {
         file.database.as_ref().is_some_and(|tag| Some(tag) != own && Some(tag) != self.adopted.as_ref())
     }
 
-    pub(super) fn add_foreign(&self, file: &SpoolFile, messages: u64) {
+    fn add_foreign(&self, file: &SpoolFile, messages: u64) {
         let database = file.database.clone().unwrap_or_default();
         tracing::error!(
             messages,

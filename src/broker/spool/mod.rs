@@ -28,13 +28,11 @@ use indexmap::IndexMap;
 use tokio::sync::{Notify, oneshot};
 use uuid::Uuid;
 
-use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::config::SpoolConfig;
 use crate::ids::{Offset, QueueName};
-use crate::store::{Store, StoreResult};
 use backlog::{Admitted, Backlog, PartitionName};
 use clock::DatabaseClock;
 use directory::{Directory, SpoolLocations};
@@ -175,32 +173,6 @@ impl Spool {
     /// The tenants whose pushes must be rejected because they are being moved or have moved away.
     pub fn fences(&self) -> &Fences {
         &self.inner.fences
-    }
-
-    pub fn identity(&self) -> &Identity {
-        &self.inner.identity
-    }
-
-    /// Finds out which database `store` is connected to, unless that is known, and removes the files of other databases
-    /// from `files`.
-    pub async fn identify_database(&self, store: &Store, files: &mut Files) -> StoreResult<()> {
-        let (identity, generation) = (self.identity(), store.generation().current());
-        if !identity.is_confirmed_in(generation) {
-            let tag = store.database_tag().await?;
-            files.unopened.extend(long_work::run(|| identity.confirm(&tag, generation)));
-        }
-        let mut nth = 0;
-        while let Some(draining) = files.waiting.get_mut(nth) {
-            if identity.is_foreign(&draining.file)
-                && self.close(&draining.file, draining.file.bytes()).await
-                && let Ok(messages) = draining.release(self.backlog()).await
-            {
-                identity.add_foreign(&files.waiting.remove(nth).file, messages);
-            } else {
-                nth += 1;
-            }
-        }
-        Ok(())
     }
 
     pub fn clock(&self) -> &DatabaseClock {

@@ -9,11 +9,14 @@
 
 mod deliveries;
 mod of_tenants;
+mod partitions;
 
 use crate::store::catalog::new_rows::insert_cursors;
 pub use deliveries::DELIVERY;
 pub use of_tenants::{KEY, KEY_VERSIONS, LIMITS, QUOTA, STAGED, STREAM_QUERY, STREAM_STATE};
 use of_tenants::{LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION};
+pub(super) use partitions::DELETE_PARTITIONS;
+pub use partitions::PARTITION;
 
 /// A field of an exported record: (JSON name, SQL expression, SQL type). If the expression is a plain `t.column`, an
 /// import writes the field to that column. Write `(t.column)` to prevent that.
@@ -211,42 +214,6 @@ pub(super) const DELETE_QUEUES: &str = ", no_groups AS (DELETE FROM queen.consum
      no_stats AS (DELETE FROM queen.stats WHERE queue_id = ANY (ARRAY(SELECT id FROM gone))), \
      no_checks AS (DELETE FROM queen.retention_queues WHERE queue_id = ANY (ARRAY(SELECT id FROM gone))), \
      removals AS (INSERT INTO queen.removals (queue_id) SELECT id FROM gone)";
-
-/// The exported record of a partition, with its offset range. `log.rs` has the SQL that imports it.
-pub static PARTITION: Kind = Kind {
-    name: "partition",
-    table: "log_partitions",
-    parent: Parent::Queue,
-    fields: &[
-        OF_QUEUE,
-        ("partition", "t.name", "text"),
-        ("createdAt", "coalesce(t.created_at, t.last_write_at)", TIME),
-        ("lastWriteAt", "t.last_write_at", TIME),
-        ("firstOffset", "t.log_start", "bigint"),
-        ("firstHashOffset", "t.txns_start", "bigint"),
-        ("lastOffset", "t.last_offset", "bigint"),
-        INITIAL_OFFSET,
-    ],
-    keys: 2,
-    spread: 2,
-    valid: "r.\"lastOffset\" < 1e15 AND r.\"firstOffset\" BETWEEN 0 AND r.\"lastOffset\" + 1 AND r.\"firstHashOffset\" >= 0 \
-        AND coalesce(r.\"initialOffset\", 0) BETWEEN 0 AND r.\"firstOffset\"",
-    cascade: DELETE_PARTITIONS,
-    ..KIND
-};
-
-/// CTEs that delete all rows that belong to the deleted partitions, whose ids are in the CTE `gone`.
-pub(super) const DELETE_PARTITIONS: &str = ", ids AS MATERIALIZED (SELECT ARRAY(SELECT id FROM gone) AS ids), \
-     no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_cursors AS (DELETE FROM queen.log_consumers WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_keys AS (DELETE FROM queen.send_keys WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_deliveries AS (DELETE FROM queen.deliveries WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_letters AS (DELETE FROM queen.dead_letters WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_replays AS (DELETE FROM queen.group_replays WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_state AS (DELETE FROM queen.stream_state WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_shards AS (DELETE FROM queen.stream_shards WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_checks AS (DELETE FROM queen.empty_partitions WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[]))";
 
 static GROUP: Kind = Kind {
     name: "group",
