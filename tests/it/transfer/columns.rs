@@ -4,12 +4,12 @@ use crate::harness::Database;
 
 /// The tables that exports carry, each with its number of columns. They omit `excused_attempts`, which a message's
 /// next delay restores, `is_waiting`, which the next pop restores, and the slots and tokens of the limits per partition.
-const CARRIED: &str = "consumer_groups:14 dead_letters:17 group_replays:10 kv:9 kv_quota:6 label_subscriptions:10 log_consumers:27 \
+const CARRIED: &str = "consumer_groups:14 dead_letters:17 group_replays:10 kv:9 kv_quota:6 label_subscriptions:10 log_consumers:28 \
     log_partitions:10 log_segments:7 log_txns:6 queue_subscriptions:9 queues:46 deliveries:14 send_keys:6 staged_messages:9 \
     staged_timers:13 stream_queries:9 stream_shards:9 stream_state:9 tenant_limits:6 timers:23";
 /// The tables that exports leave out, because they are derived, hold history, or belong to the database.
 const LEFT_OUT: &str = "group_uses older_seeks problems unread_expiries queue_intake queue_usage scan_marks \
-    audit_trail broker_minutes broker_words brokers clock clock_marks consumer_reports deleted_names deleted_queues empty_partitions \
+    audit_trail broker_minutes broker_words brokers clock clock_corrections clock_marks consumer_reports deleted_names deleted_queues empty_partitions \
     group_allowances group_minutes import_parts import_staged imports key_locks lag_minutes lease_acks leases letter_jobs lifetime log_age_lists \
     loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \
     retention_queues retention_rechecks settled_partitions spool_hashes spool_marks spool_positions spools staged_acks \
