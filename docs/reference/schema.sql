@@ -77,6 +77,7 @@ CREATE TABLE queen.queues (
     options_removed_at              timestamptz,
     max_concurrency_per_partition   integer NOT NULL DEFAULT 0,
     max_rate_per_partition          double precision NOT NULL DEFAULT 0,
+    initial_offset                  bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (id),
     UNIQUE (tenant, name),
     CONSTRAINT partition_limits_need_unordered
@@ -123,17 +124,18 @@ CREATE TRIGGER queues_windows_new AFTER INSERT ON queen.queues FOR EACH ROW
 CREATE TRIGGER record_deletion AFTER DELETE ON queen.queues FOR EACH ROW
     EXECUTE FUNCTION queen.record_queue_deletion();
 
--- One row per partition, with its range of offsets. Every push updates this row to assign the next offsets.
+-- One row per partition, with its range of offsets. Every push updates this row to assign the next offsets. The first one is the queue's initial_offset, which rises when retention deletes a partition.
 CREATE TABLE queen.log_partitions (
-    id            bigint GENERATED ALWAYS AS IDENTITY,
-    last_offset   bigint NOT NULL DEFAULT -1,
-    log_start     bigint NOT NULL DEFAULT 0,
-    txns_start    bigint NOT NULL DEFAULT 0,
-    last_write_at timestamptz NOT NULL DEFAULT now(),
-    created_at    timestamptz DEFAULT now(),
-    queue_id      integer NOT NULL,
-    name          text COLLATE "C" NOT NULL,
-    last_id       uuid
+    id             bigint GENERATED ALWAYS AS IDENTITY,
+    last_offset    bigint NOT NULL DEFAULT -1,
+    log_start      bigint NOT NULL DEFAULT 0,
+    txns_start     bigint NOT NULL DEFAULT 0,
+    last_write_at  timestamptz NOT NULL DEFAULT now(),
+    created_at     timestamptz DEFAULT now(),
+    queue_id       integer NOT NULL,
+    name           text COLLATE "C" NOT NULL,
+    last_id        uuid,
+    initial_offset bigint
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 95);
 ALTER TABLE queen.log_partitions REPLICA IDENTITY FULL;
@@ -258,7 +260,8 @@ CREATE TABLE queen.log_consumers (
     excused_attempts  integer,
     running           bigint[],
     rate_at           timestamptz,
-    paused_until      timestamptz
+    paused_until      timestamptz,
+    pause_set_at      timestamptz
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
@@ -461,36 +464,37 @@ CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.dead_letters FOR EACH ROW
 
 -- Bulk operations that replay or delete many dead letters, with their filters and progress. upgraded_holder and partition_holder exist only for release 0.7.0.
 CREATE TABLE queen.letter_jobs (
-    id                uuid NOT NULL,
-    tenant            uuid NOT NULL,
-    action            text NOT NULL,
-    queue             text,
-    group_name        text,
-    since             timestamptz,
-    words             text NOT NULL,
-    causes            text[] NOT NULL,
-    letters           uuid[] NOT NULL,
-    to_queue          text,
-    state             text NOT NULL DEFAULT 'counting',
-    total             bigint NOT NULL DEFAULT 0,
-    done              bigint NOT NULL DEFAULT 0,
-    kept              bigint NOT NULL DEFAULT 0,
-    failed            bigint NOT NULL DEFAULT 0,
-    error             text,
-    after_at          timestamptz,
-    after_id          uuid,
-    in_hand           uuid[] NOT NULL DEFAULT '{}'::uuid[],
-    lanes             bigint[] NOT NULL DEFAULT '{}'::bigint[],
-    holder            uuid,
-    due_at            timestamptz DEFAULT now(),
-    created_at        timestamptz NOT NULL DEFAULT now(),
-    ended_at          timestamptz,
-    only_failed_group boolean NOT NULL DEFAULT false,
-    upgraded_holder   uuid,
-    started_at        timestamptz,
-    partition_name    text,
-    partition_holder  uuid,
-    superseded        bigint NOT NULL DEFAULT 0,
+    id                     uuid NOT NULL,
+    tenant                 uuid NOT NULL,
+    action                 text NOT NULL,
+    queue                  text,
+    group_name             text,
+    since                  timestamptz,
+    words                  text NOT NULL,
+    causes                 text[] NOT NULL,
+    letters                uuid[] NOT NULL,
+    to_queue               text,
+    state                  text NOT NULL DEFAULT 'counting',
+    total                  bigint NOT NULL DEFAULT 0,
+    done                   bigint NOT NULL DEFAULT 0,
+    kept                   bigint NOT NULL DEFAULT 0,
+    failed                 bigint NOT NULL DEFAULT 0,
+    error                  text,
+    after_at               timestamptz,
+    after_id               uuid,
+    in_hand                uuid[] NOT NULL DEFAULT '{}'::uuid[],
+    lanes                  bigint[] NOT NULL DEFAULT '{}'::bigint[],
+    holder                 uuid,
+    due_at                 timestamptz DEFAULT now(),
+    created_at             timestamptz NOT NULL DEFAULT now(),
+    ended_at               timestamptz,
+    only_failed_group      boolean NOT NULL DEFAULT false,
+    upgraded_holder        uuid,
+    started_at             timestamptz,
+    partition_name         text,
+    partition_holder       uuid,
+    superseded             bigint NOT NULL DEFAULT 0,
+    groups_depend_on_queue boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
     CHECK (action = ANY (ARRAY['replay', 'delete'])),
     CHECK (state = ANY (ARRAY['counting', 'running', 'done', 'cancelled']))
@@ -640,6 +644,9 @@ CREATE TRIGGER admit BEFORE INSERT ON queen.staged_acks FOR EACH STATEMENT
 CREATE TRIGGER note_due AFTER DELETE ON queen.staged_acks FOR EACH ROW
     WHEN (old.not_before IS NOT NULL AND queen.is_unordered_lease(old.worker_id::text))
     EXECUTE FUNCTION queen.note_staged_due();
+CREATE TRIGGER release_lease AFTER DELETE ON queen.staged_acks FOR EACH ROW
+    WHEN (old.comes_again AND NOT old.is_over AND NOT old.keeps_lease AND queen.is_unordered_lease(old.worker_id::text))
+    EXECUTE FUNCTION queen.release_after_staged_nack();
 CREATE CONSTRAINT TRIGGER renew_lease AFTER INSERT ON queen.staged_acks DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
     WHEN (queen.is_paced_lease(new.worker_id))
     EXECUTE FUNCTION queen.renew_acked_lease();
@@ -965,12 +972,13 @@ CREATE UNLOGGED TABLE queen.broker_words (
 );
 CREATE INDEX broker_words_said ON queen.broker_words (said_at);
 
--- Each broker's waiting pops and recent late acks, by consumer group.
+-- Each broker's waiting pops, recent pops and recent late acks, by consumer group.
 CREATE UNLOGGED TABLE queen.consumer_reports (
     broker_id uuid NOT NULL,
     group_ids integer[] NOT NULL,
     waiting   bigint[] NOT NULL,
     late_acks bigint[] NOT NULL,
+    pop_keys  bigint[],
     PRIMARY KEY (broker_id)
 ) WITH (vacuum_truncate = off);
 
@@ -1011,6 +1019,25 @@ CREATE TABLE queen.spools (
     PRIMARY KEY (id)
 );
 
+-- The spools that hold messages or whose broker is absent, each with the latest time at which it can have tried a commit.
+CREATE TABLE queen.undrained_spools (
+    spool         uuid NOT NULL,
+    written_until timestamptz NOT NULL,
+    needed_at     timestamptz NOT NULL,
+    PRIMARY KEY (spool)
+) WITH (vacuum_truncate = off);
+
+-- The expired rows of log_txns by which such a spool can recognize a message that it has already stored.
+CREATE TABLE queen.spool_hashes (
+    partition_id bigint NOT NULL,
+    base_offset  bigint NOT NULL,
+    created_at   timestamptz NOT NULL,
+    hashes       bytea NOT NULL,
+    shifted_by   smallint,
+    PRIMARY KEY (partition_id, base_offset)
+) WITH (vacuum_truncate = off);
+CREATE INDEX spool_hashes_by_age ON queen.spool_hashes (created_at);
+
 -- How far each spool file has been stored, per partition name, so that no message is stored twice after a crash.
 CREATE TABLE queen.spool_positions (
     spool     uuid NOT NULL,
@@ -1035,18 +1062,21 @@ CREATE TABLE queen.spool_marks (
 
 -- The latest reading of the database's clock, its recent steps, and an operator's request to repair stored times.
 CREATE TABLE queen.clock (
-    one           boolean NOT NULL DEFAULT true,
-    seen_at       timestamptz NOT NULL,
-    back_from     timestamptz,
-    back_to       timestamptz,
-    repair_at     timestamptz,
-    repairs       bigint NOT NULL DEFAULT 0,
-    ahead_seconds bigint NOT NULL DEFAULT 0,
-    stepped_at    timestamptz,
-    trusted_to    timestamptz,
+    one            boolean NOT NULL DEFAULT true,
+    seen_at        timestamptz NOT NULL,
+    back_from      timestamptz,
+    back_to        timestamptz,
+    repair_at      timestamptz,
+    repairs        bigint NOT NULL DEFAULT 0,
+    ahead_seconds  bigint NOT NULL DEFAULT 0,
+    stepped_at     timestamptz,
+    trusted_to     timestamptz,
+    first_in_doubt xid8 NOT NULL DEFAULT '0'::xid8,
     PRIMARY KEY (one),
     CHECK (one)
 );
+CREATE TRIGGER note_correction BEFORE UPDATE ON queen.clock FOR EACH ROW
+    EXECUTE FUNCTION queen.note_clock_correction();
 
 -- Transaction ids with their times, recorded from a step back until the clock has caught up.
 CREATE TABLE queen.clock_marks (
@@ -1054,6 +1084,17 @@ CREATE TABLE queen.clock_marks (
     at     timestamptz NOT NULL,
     PRIMARY KEY (writer)
 );
+
+-- The steps forward of a clock that was behind. Retention does not add them to the age of the rows that were written meanwhile.
+CREATE TABLE queen.clock_corrections (
+    seen_at      timestamptz NOT NULL,
+    corrected_at timestamptz NOT NULL,
+    seconds      double precision NOT NULL,
+    first_writer xid8 NOT NULL,
+    writer       xid8 NOT NULL DEFAULT pg_current_xact_id(),
+    PRIMARY KEY (seen_at)
+);
+CREATE INDEX clock_corrections_by_time ON queen.clock_corrections (corrected_at);
 
 -- =========================================================================================================================================
 -- 14. Tenants and their limits
