@@ -158,6 +158,7 @@ impl Boot {
         let broker = Broker::start(store, &self.config, self.spool.clone(), self.memory.clone(), stop);
         // Load the maintenance switches (such as paused pops) now, so that they apply to the first request.
         broker.maintenance().refresh().await?;
+        broker.key_record().compare().await?;
         broker.limits().read().await?;
         broker.limits().queue_sizes().exchange().await?;
         broker.maintenance().tenants().refresh().await?;

@@ -52,6 +52,7 @@ impl Broker {
         self.run_pinned(supervisor, "move_tasks", &self.sqs.redrive_tasks, |tasks, stop| async move {
             tasks.run(&stop).await
         });
+        supervisor.run("key_record", &self.key_record(), |record, stop| async move { record.run(&stop).await });
         supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
         supervisor.repeat("history_keepers", history::POLL_INTERVAL, &self.history, |all| async move {
             all.reload_tenants().await

@@ -67,6 +67,7 @@ use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::Quotas;
 use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
+use crate::broker::messages::key_record::KeyRecord;
 use crate::broker::messages::segment::Frame;
 use crate::broker::notify::peers::Peers;
 use crate::broker::pop::call::PopCall;
@@ -398,6 +399,10 @@ impl Broker {
     pub fn watched_queues_exposition(&self) -> String {
         let watched = self.activity.watched();
         watched.render(&self.ready.parked_by_queue()) + &watched.render_problems(&self.problems.by_queue())
+    }
+
+    pub fn key_record(&self) -> KeyRecord {
+        KeyRecord { store: self.store.clone(), encryption: self.encryption.clone() }
     }
 
     pub fn retention(&self) -> &Retention {

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use aes_gcm::Aes256Gcm;
@@ -14,8 +15,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::SetOnce;
 
-use crate::ids::QueueName;
+use crate::ids::{QueueName, TenantId};
 
 const IV_BYTES: usize = 16;
 const NONCE_BYTES: usize = 12;
@@ -26,6 +28,11 @@ const LACKING_MAX: usize = 100;
 
 /// The error message for a push to an encrypted queue when the broker has no key.
 pub const NO_KEY: &str = "the queue encrypts payloads and this broker has no REGENT_ENCRYPTION_KEY";
+
+/// Like [`NO_KEY`], when the broker's key is not the one that the database has recorded.
+const FOREIGN_KEY: &str =
+    "the queue encrypts payloads, and this broker's REGENT_ENCRYPTION_KEY is not the key of the stored data";
+const KEY_CHECK_OWNER: QueueName<&str> = QueueName { tenant: TenantId::DEFAULT, name: "key check" };
 
 /// The error message for a stored payload that was encrypted with another key.
 const WRONG_KEY: &str = "the payload cannot be decrypted with this broker's encryption key";
@@ -45,6 +52,9 @@ pub struct Encryption {
     cipher: Option<Aes256Gcm>,
     /// When work on each queue last failed for lack of its key.
     lacking: Arc<Mutex<HashMap<QueueName, Instant>>>,
+    /// Set once something has been encrypted.
+    used: Arc<SetOnce<()>>,
+    is_distrusted: Arc<AtomicBool>,
 }
 
 impl std::fmt::Debug for Encryption {
@@ -60,12 +70,36 @@ pub fn is_envelope(payload: &[u8]) -> bool {
 
 impl Encryption {
     pub fn new(key: Option<[u8; 32]>) -> Encryption {
-        Encryption { cipher: key.map(|key| Aes256Gcm::new(&key.into())), lacking: Arc::default() }
+        let cipher = key.map(|key| Aes256Gcm::new(&key.into()));
+        Encryption { cipher, lacking: Arc::default(), used: Arc::default(), is_distrusted: Arc::default() }
     }
 
-    /// Whether a key is configured. Without one, pushes to encrypted queues are rejected.
+    /// Whether there is a key to encrypt with. Without one, pushes to encrypted queues are rejected.
     pub fn has_key(&self) -> bool {
-        self.cipher.is_some()
+        self.cipher.is_some() && !self.is_key_distrusted()
+    }
+
+    /// From now on, the key only decrypts (`key_record.rs`).
+    pub fn distrust_key(&self) {
+        self.is_distrusted.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_key_distrusted(&self) -> bool {
+        self.is_distrusted.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the key has encrypted any data.
+    pub async fn first_use(&self) {
+        self.used.wait().await;
+    }
+
+    /// Encrypts an empty text, so that another broker can test whether it has the same key. Returns `None` without a key.
+    pub fn key_check(&self) -> Option<String> {
+        self.seal_with(&associated_data(KEY_CHECK_OWNER), b"", rand::random()).map(|envelope| STANDARD.encode(envelope))
+    }
+
+    pub fn has_same_key(&self, key_check: &str) -> bool {
+        STANDARD.decode(key_check).is_ok_and(|envelope| self.open(KEY_CHECK_OWNER, &envelope).is_some())
     }
 
     /// Records that this broker has left work on a queue undone for lack of its key, which becomes a problem.
@@ -85,6 +119,11 @@ impl Encryption {
     /// Encrypts a payload so that it can be decrypted only for this queue. Returns `None` if there is no key or
     /// encryption fails.
     pub fn seal(&self, queue: QueueName<&str>, payload: &[u8]) -> Option<Vec<u8>> {
+        if !self.has_key() {
+            return None;
+        }
+        // This fails at every call but the first.
+        let _ = self.used.set(());
         self.seal_with(&associated_data(queue), payload, rand::random())
     }
 
@@ -99,7 +138,7 @@ impl Encryption {
             false => Ok(None),
             true if !self.has_key() => {
                 self.report_missing_key(queue);
-                Err(NO_KEY)
+                Err(if self.is_key_distrusted() { FOREIGN_KEY } else { NO_KEY })
             }
             true => self.seal(queue, payload).map(Some).ok_or("encryption failed"),
         }

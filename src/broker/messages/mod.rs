@@ -8,6 +8,7 @@ pub mod encryption;
 pub mod hash_cache;
 pub mod hash_search;
 pub mod headers;
+pub mod key_record;
 pub mod meter;
 pub mod packed;
 pub mod reads;

@@ -6,7 +6,15 @@ use crate::ids::QueueName;
 use crate::store::problems::Problem;
 
 pub(super) fn problems(encryption: &Encryption, broker: &str) -> Vec<Problem> {
-    let (found, remedy) = if encryption.has_key() {
+    let (found, remedy) = if encryption.is_key_distrusted() {
+        (
+            format!(
+                "The data is encrypted with another key than that of broker {broker}, which can neither deliver nor store it."
+            ),
+            "Restart it with the right REGENT_ENCRYPTION_KEY. If that key is lost, run DELETE FROM queen.system_state WHERE key = \
+             'encryption_key' in PostgreSQL, restart the brokers with a new key, and delete the old messages.",
+        )
+    } else if encryption.has_key() {
         (
             format!("Broker {broker} holds back messages that were encrypted with another key than its own."),
             "Restart every broker with the REGENT_ENCRYPTION_KEY that encrypted them. If that key is lost, delete the messages.",

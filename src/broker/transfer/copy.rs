@@ -11,7 +11,7 @@ use super::apply::{Origin, apply};
 use super::export::{Lines, Selection, slot};
 use super::format::MESSAGE;
 use super::parse::Parser;
-use super::payloads::{Rekeying, has_same_key, key_check};
+use super::payloads::Rekeying;
 use super::{Part, STREAMS_MAX, Transfers};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
@@ -155,7 +155,7 @@ impl Transfers {
 
     /// Returns a token with which another broker can verify that it has the same encryption key.
     pub fn key_check(&self) -> Option<String> {
-        key_check(&self.encryption)
+        self.encryption.key_check()
     }
 
     /// Streams the records of type `kind` in the given hash buckets. For the buckets in `prune`, the stream first tells
@@ -229,7 +229,7 @@ impl Transfers {
         is_uploaded: bool,
     ) -> BrokerResult<Copied> {
         self.limits.disk().admit(|| text.len())?;
-        let has_key = key_check.is_some_and(|check| has_same_key(&self.encryption, check));
+        let has_key = key_check.is_some_and(|check| self.encryption.has_same_key(check));
         let (encryption, from, to) = (&self.encryption, target.tenant, target.tenant);
         let rekeying = Rekeying { encryption, from, to, queue: None, has_key, is_forbidden: false, encrypting: vec![] };
         let (mut writer, mut parser) = (self.writer(target).await?, Parser::new(text, rekeying, self.zstd_level));

@@ -15,7 +15,6 @@ use uuid::Uuid;
 use super::Transfers;
 use super::encode::Encoder;
 use super::format::{FORMAT, Header, Trailer, VERSION};
-use super::payloads::key_check;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -100,7 +99,7 @@ impl Transfers {
             tenant: tenant.0,
             queue: queue.map(str::to_owned),
             decrypted: decrypts,
-            key_check: key_check(&self.encryption).filter(|_| !decrypts),
+            key_check: self.encryption.key_check().filter(|_| !decrypts),
         };
         Ok(Some(self.stream(snapshot, tenant, Selection::File(header), slot)))
     }

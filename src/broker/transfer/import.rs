@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::apply::{Origin, apply, bad_data};
 use super::format::{Counts, FIRST_VERSION, Header, MESSAGE, Trailer, extend_checksum};
 use super::parse::Parser;
-use super::payloads::{Rekeying, has_same_key};
+use super::payloads::Rekeying;
 use super::{Part, Transfers};
 use crate::broker::concurrency::long_work;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -159,7 +159,7 @@ impl Transfers {
             from: TenantId(header.tenant),
             to: tenant,
             queue: to.queue,
-            has_key: header.key_check.is_some_and(|check| has_same_key(&self.encryption, &check)),
+            has_key: header.key_check.is_some_and(|check| self.encryption.has_same_key(&check)),
             is_forbidden: !is_operator && !to.is_source_tenant,
             encrypting: Vec::new(),
         };

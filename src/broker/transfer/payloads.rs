@@ -10,21 +10,10 @@ use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::ids::{QueueName, TenantId};
 use crate::store::dead_letters::reasons::{ReasonKey, envelopes};
 
-const KEY_CHECK_OWNER: QueueName<&str> = QueueName { tenant: TenantId::DEFAULT, name: "key check" };
 const OTHER_KEY: &str = "the payloads are encrypted with a key that this broker does not have. Give it the same \
      REGENT_ENCRYPTION_KEY as the source, or export with --decrypt";
 const OTHER_TENANT: &str =
     "the payloads were encrypted for another tenant. Have an operator import the file, or export with --decrypt";
-
-/// Encrypts an empty text, so that an importing broker can test whether it has the same key. Returns `None` if this
-/// broker has no key.
-pub(super) fn key_check(encryption: &Encryption) -> Option<String> {
-    encryption.seal(KEY_CHECK_OWNER, b"").map(|envelope| STANDARD.encode(envelope))
-}
-
-pub(super) fn has_same_key(encryption: &Encryption, key_check: &str) -> bool {
-    STANDARD.decode(key_check).is_ok_and(|envelope| encryption.open(KEY_CHECK_OWNER, &envelope).is_some())
-}
 
 /// Appends a payload to a line of an export. It is written as JSON if it is exactly one JSON value without line breaks,
 /// and as base64 otherwise.

@@ -4,6 +4,7 @@ pub mod audit;
 pub mod group_use;
 pub mod job_scans;
 pub mod jobs;
+mod key_check;
 pub mod letter_jobs;
 pub mod pauses;
 pub mod profiles;

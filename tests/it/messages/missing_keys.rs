@@ -96,7 +96,18 @@ async fn other_queues_and_partitions_go_on_and_waiting_pops_do_not_spin() {
     assert!(first.is_empty() && second.is_empty() && third.is_empty());
     assert!(before > 0.0 && statements().await - before < 20.0);
 
-    // A message with a stray key holds up only its own partition.
+    let recorded = "SELECT count(*) FROM queen.system_state WHERE key = 'encryption_key'";
+    eventually(PATIENCE, async || sqlx::query_scalar::<_, i64>(recorded).fetch_one(&owner.db.pool).await.unwrap() == 1)
+        .await;
+    let refusing = self::stranger(&owner, "2").await;
+    let push = json!({ "items": [{ "queue": "secret", "payload": 1 }, { "queue": "plain", "payload": 1 }] });
+    let results = refusing.post_json("/api/v1/push", &push).await.json();
+    assert_eq!([&results[0]["status"], &results[1]["status"]], ["failed", "queued"], "{results}");
+    assert!(results[0]["error"].to_string().contains("REGENT_ENCRYPTION_KEY"), "{results}");
+    reports(&refusing, "secret").await;
+
+    // After the operator has replaced the key, a message with the other one holds up only its own partition.
+    owner.db.execute("DELETE FROM queen.system_state WHERE key = 'encryption_key'").await;
     let wrong = self::stranger(&owner, "2").await;
     wrong.push_ids("secret", "stray", ["lost"]).await;
     owner.push_ids("secret", "later", ["next"]).await;
