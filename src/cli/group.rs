@@ -197,7 +197,7 @@ impl Group {
 }
 
 /// Adds the way out to the refusal of a deletion.
-fn with_remedy(failure: Failure) -> Failure {
+pub(super) fn with_remedy(failure: Failure) -> Failure {
     match &failure {
         Failure::Refused { status: StatusCode::CONFLICT, .. } => {
             failure.and("Stop its consumers and try again, or pass --force.")

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
 use super::confirm::{Confirm, DryRun, ask_again_if_more};
+use super::group::with_remedy;
 use super::names::items;
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
 use crate::input::size;
@@ -13,9 +14,12 @@ const PATH: &str = "/streams/v1/queries";
 
 #[derive(Debug, Args)]
 pub struct Queries {
-    /// Permanently delete this query with its state and its consumer group. Stop its workers first
+    /// Permanently delete this query with its state and its consumer group. This is refused while that group is in use
     #[arg(long, value_name = "NAME")]
     delete: Option<String>,
+    /// Delete the query even if its workers are running. They then process the stored messages again, or skip them
+    #[arg(long, requires = "delete")]
+    force: bool,
     #[command(flatten)]
     dry_run: DryRun,
 }
@@ -46,6 +50,12 @@ impl Queries {
             return Ok(());
         }
         ask_again_if_more(out, Confirm::Always, &found, &["keys"], find(broker, name), action).await?;
+        if !self.force {
+            let [group, queue] =
+                ["consumer_group", "source_queue"].map(|key| escaped(found[key].as_str().unwrap_or_default()));
+            let check = format!("/api/v1/consumer-groups/{group}/queues/{queue}?ifUnused=true&dryRun=true");
+            broker.delete(&check).await.map_err(with_remedy)?;
+        }
         out.print_result(&broker.delete(&format!("{PATH}/{}", escaped(name))).await?, |out| out.line("Deleted."))
     }
 }

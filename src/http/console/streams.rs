@@ -7,6 +7,7 @@ use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::page::{Page, not_found};
 use super::problems::row_id;
 use super::text::{LAG_MEANING, State, bytes, count, counted, duration, link, unknown};
+use crate::broker::admin::group_use::Reports;
 use crate::broker::console::{Groups, QUEUES_MAX};
 use crate::broker::streams::QuerySummary;
 use crate::http::request::audited::nothing_done;
@@ -30,7 +31,11 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     let Some(query) = broker.streams().list(tenant, name, 1).await?.pop().filter(|query| query.name == name) else {
         return not_found(&state, &visitor, Tab::Streams, &format!("Stream query {name} not found")).await;
     };
-    if is_confirmed(&form, &[query.keys]) {
+    let in_use = broker
+        .group_admin()
+        .find_use(tenant, &query.consumer_group, Some(&query.source_queue), Reports::Latest)
+        .await?;
+    if is_confirmed(&form, &[query.keys]) && (in_use.is_none() || form.text("force") == Some("1")) {
         broker.delete_stream_query(tenant, name).await?;
         let notice = outcome(State::Ok, &html! { "The stream query " (name) " was deleted." });
         return list(&state, &visitor, "", Some(notice)).await;
@@ -40,7 +45,11 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
             input type="hidden" name="name" value=(name);
             (question_limit(&form, &[query.keys]))
             p { "This permanently deletes " b { (counted(query.keys, "state key")) } " and the consumer group " b { (query.consumer_group) } "." }
-            p { "Stop the query's workers first. Its queues keep their messages." }
+            p { "Its queues keep their messages." }
+            @if let Some(why) = &in_use {
+                p { span.state.bad { "The query is in use: " (why.to_string()) "." } " Stop its workers first, or they will repeat or skip the stored messages." }
+                p { label { input type="checkbox" name="force" value="1" required; " Delete the query although it is in use" } }
+            }
             div.acts { button.danger name="sure" value="1" { "Delete stream query" } a href="streams" { "Cancel" } }
         }
     };

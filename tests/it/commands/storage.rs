@@ -228,11 +228,12 @@ async fn stream_queries_are_listed_and_deleted_with_their_state_and_group() {
     let steps = [
         (0, "queries", "streams.a/b"),
         (2, "queries --delete a/b", "--yes"),
-        (0, "queries --delete a/b --yes", "Deleted."),
+        (1, "queries --delete a/b --yes", "is in use"),
+        (0, "queries --delete a/b --yes --force", "Deleted."),
         (1, "queries --delete a/b --yes", "not found"),
     ];
     script(&broker, &steps).await;
-    for (form, left) in [("name=other", 1), ("name=other&sure=1", 0)] {
+    for (form, left) in [("name=other", 1), ("name=other&sure=1", 1), ("name=other&sure=1&force=1", 0)] {
         broker.post("/console/delete-query", form).await.expect(200);
         let counts = broker.db.row_counts().await;
         assert_eq!(["stream_queries", "stream_state", "consumer_groups"].map(|table| counts[table]), [left; 3]);
