@@ -144,6 +144,21 @@ impl Writer {
         self.describe(sql, to).await
     }
 
+    /// Returns an error message if replacing an empty queue would end the pause of one of its partitions, or repeat
+    /// offsets that a reader may have passed.
+    async fn partition_in_the_way(&mut self, to: Destination<'_>) -> StoreResult<Option<String>> {
+        let sql = format!(
+            "SELECT (SELECT format('the partition %s of the queue %s %s', to_json(p.name), to_json(o.name), p.obstacle) \
+             FROM {REPLACED}, LATERAL (SELECT p.name, CASE \
+                 WHEN (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND paused_until > now() LIMIT 1) IS NOT NULL \
+                   THEN 'is paused; resume it, or pause the whole group instead' \
+                 WHEN p.last_offset > (SELECT last_offset FROM queen.log_partitions WHERE queue_id = n.id AND name = p.name LIMIT 1) \
+                   THEN 'has had later offsets than those in the file; delete the queue first, or import under another name' \
+               END AS obstacle FROM queen.log_partitions p WHERE p.queue_id = o.id OFFSET 0) p WHERE p.obstacle IS NOT NULL LIMIT 1)"
+        );
+        self.describe(sql, to).await
+    }
+
     /// Completes an import by moving its rows to the real tenant, and returns the imported queues. On a conflict with
     /// existing data it returns an error message, and the transaction must be rolled back.
     pub async fn publish(
@@ -167,6 +182,9 @@ impl Writer {
         )
         .await?;
         if let Some(conflict) = self.occupied_queue(to).await? {
+            return Ok(Err(conflict));
+        }
+        if let Some(conflict) = self.partition_in_the_way(to).await? {
             return Ok(Err(conflict));
         }
         if let Some(conflict) = self.conflict(to, decrypt).await? {
@@ -201,6 +219,14 @@ impl Writer {
              ON CONFLICT (queue_id, name) DO NOTHING"
         );
         self.run(&keep_groups, to).await?;
+        let keep_pauses = format!(
+            "UPDATE queen.queues q SET paused_at = coalesce(q.paused_at, e.paused_at), \
+               paused_groups = ARRAY (SELECT DISTINCT unnest(q.paused_groups || e.paused_groups)) \
+             FROM (SELECT n.id, b.paused_at, b.paused_groups FROM {REPLACED}, \
+               LATERAL (SELECT paused_at, paused_groups FROM queen.queues WHERE id = o.id OFFSET 0) b OFFSET 0) e \
+             WHERE q.id = ANY (ARRAY[e.id]) AND (e.paused_at IS NOT NULL OR e.paused_groups <> '{{}}')"
+        );
+        self.run(&keep_pauses, to).await?;
         // The partitions that the import does not bring must not repeat their offsets.
         let keep_offsets = format!(
             "UPDATE queen.queues q SET initial_offset = e.next_offset FROM (SELECT n.id, greatest( \

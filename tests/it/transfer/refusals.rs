@@ -170,3 +170,28 @@ async fn an_export_waits_for_the_pushes_in_the_spools() {
     broker.db.execute(stranded).await;
     broker.get("/api/v1/export").await.expect(429);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_into_an_empty_queue_ends_no_pause_and_repeats_no_offset() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["a"]).await;
+    let file = export(&broker, &["q"]).await;
+    let refusal = async |name: &str| run(&broker, 1, &["import", "--as", name], file.as_bytes()).await.1;
+    broker.push_ids("q", "p", ["b"]).await;
+    run(&broker, 0, &["erase", "q", "--all", "--yes"], b"").await;
+    assert!(refusal("q").await.contains("later offsets"));
+
+    broker.configure("empty", json!({})).await;
+    let pop = Pop::queue("empty").group("g").all();
+    broker.pop(&pop).await;
+    let switch =
+        async |act: &str| broker.post(&format!("/api/v1/consumer-groups/g/queues/empty/{act}"), "").await.expect(200);
+    switch("partitions/vip/pause").await;
+    assert!(refusal("empty").await.contains("is paused"));
+    switch("partitions/vip/resume").await;
+    switch("pause").await;
+    import(&broker, &["--as", "empty"], &file).await;
+    assert!(broker.pop(&pop).await.is_empty());
+    switch("resume").await;
+    assert_eq!(broker.pop(&pop.wait_ms(10_000)).await.ids(), ["a"]);
+}
