@@ -50,7 +50,10 @@ impl Place {
         if declared.clone().any(|known| known == name) {
             return Ok(());
         }
-        Err(self.refuse(name, nearest(name, declared)))
+        let all = || Some(declared.clone().collect::<Vec<_>>().join(", ")).filter(|all| !all.is_empty());
+        let instead =
+            nearest(name, declared.clone()).map(str::to_owned).or_else(|| all().map(|all| format!("only {all}")));
+        Err(self.refuse(name, instead))
     }
 }
 
@@ -261,7 +264,7 @@ impl UnreadFields {
 }
 
 /// Whether the names differ only in case and separators.
-fn is_spelling_of(name: &str, known: &str) -> bool {
+pub fn is_spelling_of(name: &str, known: &str) -> bool {
     fn letters(name: &str) -> impl Iterator<Item = u8> {
         name.bytes().filter(|byte| !matches!(byte, b'_' | b'-')).map(|byte| byte.to_ascii_lowercase())
     }

@@ -30,7 +30,7 @@ use schemas::{REQUEST, RESPONSE, TRANSACTION_ERROR};
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/transaction" ReadWrite Tenant "Push, acknowledge, write keys and schedule timers atomically" => transact)
-        .deletes_by_operation()
+        .deletes_by_content()
         .timed()
         .body(REQUEST)
         .returns(RESPONSE)

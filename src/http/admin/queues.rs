@@ -11,6 +11,7 @@ use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
 use crate::broker::inspect::history::SECONDS_MAX;
 use crate::http::error::{ApiError, ApiResult, custom_error, envelope};
 use crate::http::json::whole;
+use crate::http::names::{Place, is_spelling_of};
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, bad_json, check_name};
@@ -26,6 +27,7 @@ const ENCRYPTION_KEPT: &str =
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)
+        .deletes_by_content()
         .audited()
         .body(schemas::CONFIGURE_REQUEST)
         .returns(schemas::CONFIGURE_RESPONSE)
@@ -66,6 +68,12 @@ pub const ROUTES: &[Route] = &[
 /// Creates a queue or changes its options, and returns the stored options.
 pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> ApiResult {
     let body: Map<String, Value> = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
+    // Other unknown fields are only reported, but an option can start to delete messages.
+    for (name, value) in body.iter().chain(body.get("options").and_then(Value::as_object).into_iter().flatten()) {
+        if is_spelling_of(name, "dryRun") && !matches!(value, Value::Null | Value::Bool(false)) {
+            return Err(Place::Body.refuse(name, None::<&str>).into());
+        }
+    }
     let mut request = match ConfigureRequest::parse(body) {
         Ok(request) => request,
         Err(error) => {

@@ -44,7 +44,7 @@ pub const LIMITED: &[RouteResponse] = &[RouteResponse::new("413", "A key, a valu
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/kv" ReadWrite Tenant "Read and write several keys atomically" => call)
-        .deletes_by_operation()
+        .deletes_by_content()
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESPONSE)

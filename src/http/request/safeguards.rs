@@ -39,9 +39,9 @@ pub async fn check(route: &Route, mut request: Request, state: &AppState) -> Api
     Ok(Request::from_parts(parts, Body::from(body.bytes)))
 }
 
-/// Whether the body is one small JSON object, as opposed to a form or a list of operations.
+/// Whether the body is JSON whose names do not depend on its content.
 fn has_plain_body(route: &Route) -> bool {
-    !route.is_page && route.deletion != Deletion::ByOperation
+    !route.is_page && route.deletion != Deletion::ByContent
 }
 
 fn check_query(route: &Route, raw: Option<&str>) -> ApiResult<()> {
@@ -49,9 +49,13 @@ fn check_query(route: &Route, raw: Option<&str>) -> ApiResult<()> {
     let declared: Vec<&str> = route.query.iter().copied().flatten().map(|parameter| parameter.name).collect();
     for name in query.names() {
         // Every route can honour `dryRun=false`.
-        if name != "dryRun" || query.boolean(name)? != Some(false) {
-            Place::Query.check_among(name, &declared)?;
+        if name == "dryRun" && query.boolean(name)? == Some(false) {
+            continue;
         }
+        if declared.is_empty() && route.body.is_some() {
+            return Err(Place::Query.refuse(name, Some("the body")).into());
+        }
+        Place::Query.check_among(name, &declared)?;
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ pub enum Method {
 pub enum Deletion {
     Unmarked,
     ByRequest,
-    ByOperation,
+    ByContent,
 }
 
 /// One possible response of a route, as the OpenAPI document describes it.
@@ -158,9 +158,9 @@ impl Route {
         Route { deletion: Deletion::ByRequest, ..self }
     }
 
-    /// Marks a route whose body lists operations, of which some delete. Its decoder must check the names in the body.
-    pub const fn deletes_by_operation(self) -> Route {
-        Route { deletion: Deletion::ByOperation, ..self }
+    /// Marks a route that deletes only if its body has certain operations or options. Its decoder must check the names in the body.
+    pub const fn deletes_by_content(self) -> Route {
+        Route { deletion: Deletion::ByContent, ..self }
     }
 
     pub const fn charged(self, charge: Charge) -> Route {

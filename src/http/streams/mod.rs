@@ -43,7 +43,7 @@ pub const ROUTES: &[Route] = &[
         .responses(&[NOT_OWNED])
         .errors(schemas::STATE_ERROR),
     route!(post "/streams/v1/cycle" ReadWrite Tenant "Commit the state changes, output and ack of a stream query atomically" => cycle)
-        .deletes_by_operation()
+        .deletes_by_content()
         .timed()
         .body(schemas::CYCLE_REQUEST)
         .returns(schemas::CYCLE_RESPONSE)

@@ -55,7 +55,7 @@ const LISTING: &[Parameter] = &[
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/timers" WriteOnly Tenant "Schedule and cancel timers atomically" => call)
-        .deletes_by_operation()
+        .deletes_by_content()
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESULTS)

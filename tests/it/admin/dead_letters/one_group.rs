@@ -189,8 +189,8 @@ async fn bad_values_leave_the_letter_in_place() {
     let paths = [single.as_str(), &format!("{}/retry", address(&partition, "a")), "/api/v1/dlq/replay"];
     for value in [json!("true"), json!(1)] {
         for path in paths {
-            let text = broker.post_json(path, &json!({"queue": "q", "onlyFailedGroup": value})).await.expect(400).text;
-            assert!(text.contains("onlyFailedGroup"), "{text}");
+            let text = broker.post_json(path, &json!({"onlyFailedGroup": value})).await.expect(400).text;
+            assert!(text.contains("onlyFailedGroup must"), "{text}");
         }
     }
     broker.post_json("/api/v1/dlq/delete", &json!({"queue": "q", "onlyFailedGroup": true})).await.expect(400);

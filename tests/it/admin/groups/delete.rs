@@ -32,7 +32,7 @@ async fn the_answers_are_those_of_the_table() {
         ("?deleteMetadata=false", false),
         ("?deleteMetadata=No", false),
         ("?deleteMetadata=", true),
-        ("?deleteMetadata=on&x=1", true),
+        ("?deleteMetadata=on", true),
     ] {
         let body = delete_reply(&broker, &format!("{}{query}", group_path(GROUP))).await.expect(200).json();
         assert_eq!(body["metadataDeleted"], echo, "{query}");

@@ -21,12 +21,7 @@ async fn the_answers_are_those_of_the_table() {
         (json!({ "timestamp": "Jul 30 2026 10:42" }), false, json!("2026-07-30T10:42:00.000Z"), 0),
         (json!({ "toEnd": true, "timestamp": "1970-01-01T00:00:00Z" }), true, Value::Null, 2),
         (json!({ "toEnd": false, "timestamp": "1970-01-01" }), false, json!("1970-01-01T00:00:00.000Z"), 0),
-        (
-            json!({ "toEnd": null, "timestamp": "1970-01-01T00:00:00Z", "position": "latest" }),
-            false,
-            json!("1970-01-01T00:00:00.000Z"),
-            0,
-        ),
+        (json!({ "toEnd": null, "timestamp": "1970-01-01T00:00:00Z" }), false, json!("1970-01-01T00:00:00.000Z"), 0),
     ] {
         assert_eq!(
             seek_reply(&broker, "a group", "a queue", &body).await.expect(200).json(),
@@ -54,9 +49,7 @@ async fn what_names_no_destination_is_refused_and_changes_nothing() {
     broker.push_ids("q", "p", ["m0"]).await;
     let before = broker.db.row_counts().await;
     let target = "/api/v1/consumer-groups/g/queues/q/seek";
-    for body in
-        ["", "{}", r#"{"position":"earliest"}"#, r#"{"toEnd":false}"#, r#"{"timestamp":""}"#, r#"{"timestamp":null}"#]
-    {
+    for body in ["", "{}", r#"{"toEnd":false}"#, r#"{"timestamp":""}"#, r#"{"timestamp":null}"#] {
         let reply = broker.post(target, body).await.expect(400).json();
         assert_eq!(reply, json!({"error": "Must specify toEnd=true or a timestamp"}), "{body}");
     }
@@ -72,6 +65,7 @@ async fn what_names_no_destination_is_refused_and_changes_nothing() {
             (json!({ "timestamp": "2".repeat(10_000) }), "timestamp"),
             (json!({ "timestamp": 5 }), "timestamp"),
             (json!({ "toEnd": "yes" }), "toEnd"),
+            (json!({ "position": "earliest" }), "toEnd"),
         ] {
             broker.post_json(target, &body).await.expect_refusal(&[field]);
         }
