@@ -26,7 +26,7 @@ use options::{plain, setting, show_changes};
 pub const EXAMPLES: &str = "\
 Examples:
   regent queue orders --create --set leaseTime=2m --set retryLimit=5
-  regent queue orders --set retentionEnabled=true --set retentionSeconds=7d
+  regent queue orders --set completedRetentionSeconds=7d
   regent queue hooks --set ordered=false --set maxConcurrencyPerPartition=3 --set maxRatePerPartition=30/min
   regent queue mail.urgent --set namespace=mail --set priority=10
   regent queue orders --delete --dry-run";
@@ -197,13 +197,14 @@ impl Queue {
     }
 
     async fn configure(&self, broker: &Broker, out: &mut Out) -> CliResult {
-        let options = self.options()?;
+        let mut options = self.options()?;
         let before = if self.create {
             names::find_queue(broker, &self.name).await?
         } else {
             let found = names::existing_queue(broker, &self.name).await;
             Some(found.map_err(|failure| failure.and("To create a queue, pass --create."))?)
         };
+        options::add_retention_switch(&mut options, before.as_ref())?;
         let body = json!({"queue": self.name, "mode": "merge", "options": options});
         validate::name("the queue name", &self.name)?;
         let planned = options::check(&options, before.as_ref())?;

@@ -147,6 +147,7 @@ impl QueueAdmin {
             None => options,
         };
         partition_limits::check_queue_kind(&options, is_fifo)
+            .and_then(|()| request.check_effects(&options))
             .map_err(|error| BrokerError::Invalid(error.to_string()))?;
         Ok(options)
     }

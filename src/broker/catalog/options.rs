@@ -3,6 +3,7 @@
 pub mod conflicts;
 pub mod partition_limits;
 pub mod removed;
+pub mod retention;
 pub mod words;
 
 use serde_json::{Map, Value};
@@ -24,6 +25,7 @@ const CONCURRENCY_MAX: i32 = 10_000;
 const IGNORED_MAX: usize = 64;
 const IGNORED_BYTES_MAX: usize = 128;
 const LABELS_FROM_NAME: &str = "labelsFromName";
+const STRICT: &str = "strict";
 
 /// The options that have an effect, each with its unit if it is a duration.
 const OPTIONS: [(&str, Option<Unit>); 30] = [
@@ -76,7 +78,9 @@ impl Ignored {
         let why = match name {
             "ttl" => "has no effect; to delete old messages, set retentionEnabled and retentionSeconds".to_owned(),
             "maxSize" => "has no effect; to limit the size of a queue, set maxStoredBytes".to_owned(),
-            "queue" | "mode" | LABELS_FROM_NAME => "was ignored; it belongs next to options, not inside it".to_owned(),
+            "queue" | "mode" | LABELS_FROM_NAME | STRICT => {
+                "was ignored; it belongs next to options, not inside it".to_owned()
+            }
             _ if known.clone().any(|known| known == name) => {
                 is_misplaced.then(|| "was ignored; it belongs inside options".to_owned())?
             }
@@ -101,6 +105,9 @@ pub enum ConfigureError {
     /// An option has an invalid value.
     #[error("{name} {why}")]
     Option { name: &'static str, why: String },
+    /// A strict request names an option that has no effect. Holds the sentence that says why.
+    #[error("nothing was changed, because {0}")]
+    NoEffect(String),
 }
 
 /// Decides what happens to the options that a configure request omits.
@@ -120,6 +127,10 @@ pub struct ConfigureRequest {
     pub ignored: Vec<Ignored>,
     /// Whether a new queue gets its `namespace` and `task` from its name, like one that a push creates.
     labels_from_name: bool,
+    /// Whether an option without an effect fails the request, instead of causing a warning.
+    is_strict: bool,
+    /// Whether the retention periods decide about `retentionEnabled`.
+    follows_periods: bool,
     settings: Map<String, Value>,
 }
 
@@ -136,21 +147,26 @@ impl ConfigureRequest {
             Some(Value::String(word)) => return Err(ConfigureError::Mode(word.clone())),
             Some(other) => return Err(ConfigureError::Mode(other.to_string())),
         };
-        let labels_from_name = match body.get(LABELS_FROM_NAME) {
-            None | Some(Value::Null) => false,
-            Some(value) => value.as_bool().ok_or_else(|| invalid(LABELS_FROM_NAME, "must be true or false"))?,
+        let switch = |name: &'static str| match body.get(name) {
+            None | Some(Value::Null) => Ok(false),
+            Some(value) => value.as_bool().ok_or_else(|| invalid(name, "must be true or false")),
         };
+        let (labels_from_name, is_strict) = (switch(LABELS_FROM_NAME)?, switch(STRICT)?);
         let labels = ["namespace", "task"].map(|label| match body.get(label) {
             Some(Value::String(text)) if !text.is_empty() => Some((label.to_owned(), Value::String(text.clone()))),
             _ => None,
         });
         let options = body.get("options").and_then(Value::as_object);
-        let outside = body
-            .keys()
-            .filter(|key| !["queue", "mode", "options", "namespace", "task", LABELS_FROM_NAME].contains(&key.as_str()));
+        let follows_periods = mode == Mode::Merge
+            && options.and_then(|options| options.get(retention::SWITCH)).is_some_and(|value| value == retention::AUTO);
+        let fields = ["queue", "mode", "options", "namespace", "task", LABELS_FROM_NAME, STRICT];
+        let outside = body.keys().filter(|key| !fields.contains(&key.as_str()));
         let outside = outside.filter_map(|name| Ignored::of(name, options.is_some()));
         let inside = options.into_iter().flat_map(Map::keys).filter_map(|name| Ignored::of(name, false));
-        let ignored = outside.chain(inside).take(IGNORED_MAX).collect();
+        let ignored: Vec<Ignored> = outside.chain(inside).take(IGNORED_MAX).collect();
+        if let Some(field) = ignored.first().filter(|_| is_strict) {
+            return Err(ConfigureError::NoEffect(field.warning.clone()));
+        }
         let mut settings: Map<String, Value> = match body.get("options") {
             None | Some(Value::Null) => body.into_iter().filter(|(key, _)| key != "queue" && key != "mode").collect(),
             Some(Value::Object(options)) => options.clone(),
@@ -164,13 +180,19 @@ impl ConfigureRequest {
                 *text = words::numeric(name, text).to_owned();
             }
         }
-        let request = ConfigureRequest { queue, mode, ignored, labels_from_name, settings };
+        let request = ConfigureRequest { queue, mode, ignored, labels_from_name, is_strict, follows_periods, settings };
         request.apply(None)?;
         Ok(request)
     }
 
     pub fn names(&self, option: &str) -> bool {
         self.settings.contains_key(option)
+    }
+
+    /// Refuses a strict request if it names an option that has no effect among the queue's new `options`.
+    pub fn check_effects(&self, options: &QueueOptions) -> Result<(), ConfigureError> {
+        let idle = conflicts::idle_options(options).find(|(name, _)| self.is_strict && self.names(name));
+        idle.map_or(Ok(()), |(_, why)| Err(ConfigureError::NoEffect(why)))
     }
 
     /// Whether the request names `encryptionEnabled` without asking for encryption.
@@ -210,13 +232,18 @@ impl ConfigureRequest {
         self.integer("delayedProcessing", defaults.delayed_processing, &mut o.delayed_processing)?;
         self.integer("windowBuffer", defaults.window_buffer, &mut o.window_buffer)?;
         self.integer("minPopWaitTime", defaults.min_pop_wait_time, &mut o.min_pop_wait_time)?;
-        self.boolean("retentionEnabled", defaults.retention_enabled, &mut o.retention_enabled)?;
+        let stored_periods = retention::periods(&o);
         self.integer("retentionSeconds", defaults.retention_seconds, &mut o.retention_seconds)?;
         self.integer(
             "completedRetentionSeconds",
             defaults.completed_retention_seconds,
             &mut o.completed_retention_seconds,
         )?;
+        if self.follows_periods {
+            retention::switch_on(&mut o, stored_periods, |name| self.names(name))?;
+        } else {
+            self.boolean(retention::SWITCH, defaults.retention_enabled, &mut o.retention_enabled)?;
+        }
         self.integer("maxWaitTimeSeconds", defaults.max_wait_time_seconds, &mut o.max_wait_time_seconds)?;
         self.integer("deadLetterRetentionSeconds", 0, &mut o.dead_letter_retention_seconds)?;
         self.integer("groupExpirySeconds", 0, &mut o.group_expiry_seconds)?;

@@ -3,8 +3,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::options::conflicts::expiry_before_delivery;
+use crate::broker::catalog::options::{ConfigureRequest, retention};
 use crate::broker::console::QueueOptions;
 use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, Table, note};
@@ -83,6 +83,19 @@ fn request(options: Value) -> CliResult<ConfigureRequest> {
 /// Parses the options in the broker's description of a queue.
 pub fn stored(queue: &Value) -> Option<QueueOptions> {
     request(queue["options"].clone()).ok()?.apply(None).ok()
+}
+
+/// Adds `retentionEnabled` to the `changes` if one of their periods turns retention on. The command decides this itself,
+/// so that the broker does no more than the user has confirmed.
+pub fn add_retention_switch(changes: &mut Map<String, Value>, queue: Option<&Value>) -> CliResult {
+    let (mut automatic, before) = (changes.clone(), queue.and_then(stored).unwrap_or_default());
+    retention::follow_periods(&mut automatic);
+    let after = request(automatic.into())?.apply(Some(before.clone()));
+    let after = after.map_err(|error| Failure::Failed(format!("{error}.\nNothing was changed.")))?;
+    if after.retention_enabled && !before.retention_enabled {
+        changes.insert(retention::SWITCH.to_owned(), true.into());
+    }
+    Ok(())
 }
 
 /// Rejects unknown options and senseless values among the `changes` to a queue, and warns about doubtful ones.

@@ -84,7 +84,7 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
     ]),
     ("Retention", &[
         setting("retentionEnabled", "Retention", Kind::Switch, |o| o.retention_enabled.into(),
-            "If this option is on, old messages are deleted according to retentionSeconds and completedRetentionSeconds."),
+            "If this option is on, old messages are deleted according to retentionSeconds and completedRetentionSeconds. A new value for either turns it on."),
         setting("completedRetentionSeconds", "Keep consumed messages for", seconds("forever"), |o| o.completed_retention_seconds.into(),
             "If retention is on, messages older than this are deleted once every consumer group has consumed them."),
         setting("retentionSeconds", "Keep all messages for", seconds("forever"), |o| o.retention_seconds.into(),

@@ -10,8 +10,8 @@ use super::page::Page;
 use super::problems::row_id;
 use super::queue::{queue_not_found, queue_page};
 use super::text::{State as Health, escaped, link};
-use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::options::partition_limits::check_queue_kind;
+use crate::broker::catalog::options::{ConfigureRequest, retention};
 use crate::broker::catalog::queues::Queue;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::audited::nothing_done;
@@ -63,6 +63,7 @@ impl Editor {
             });
             changes.extend(self.errors.check(setting.key, change).unwrap_or_default());
         }
+        retention::follow_periods(&mut changes);
         let request = merge(changes).map_err(|error| ApiError::BadRequest(error.to_string()))?;
         // A value can be valid alone and conflict with another option. The error begins with the option's name.
         let is_fifo =

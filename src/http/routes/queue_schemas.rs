@@ -115,8 +115,11 @@ pub const LABELLED_OPTIONS: Schema = component(
     &[fields_of(STORED_OPTIONS), fields_of(LABELS)],
 );
 
-const OPTIONS: Schema =
-    component("QueueOptions", "Options to set on a queue.", &[optional_fields_of(LABELLED_OPTIONS)]);
+const OPTIONS: Schema = component(
+    "QueueOptions",
+    "Options to set on a queue. With `merge`, `retentionEnabled` also accepts `auto`.",
+    &[optional_fields_of(LABELLED_OPTIONS)],
+);
 
 pub const CONFIGURE_REQUEST: Schema = component(
     "ConfigureRequest",
@@ -130,6 +133,7 @@ pub const CONFIGURE_REQUEST: Schema = component(
             BOOLEAN,
             "Whether a new queue gets `namespace` and `task` from its name, as with a push",
         ),
+        optional("strict", BOOLEAN, "Whether an unknown option, or one without an effect, fails the request"),
         optional(
             "mode",
             words(&["replace", "merge"]),

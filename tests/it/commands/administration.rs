@@ -38,7 +38,11 @@ async fn queues_and_groups_are_created_configured_and_deleted() {
             (0, "queue orders --create --set leaseTime=2m --set maxDeliveries=4", "Created queue orders."),
             (0, "queue orders --create", "no option has changed"),
             (0, "queue orders --set ttl=5", "ttl has no effect"),
-            (0, "queue orders --set retentionSeconds=7d", "until you set retentionEnabled"),
+            (
+                0,
+                "queue orders --set retentionSeconds=7d --set retentionEnabled=false",
+                "until you set retentionEnabled",
+            ),
             (
                 0,
                 &format!("queue orders --file {} --set maxDeliveries=", file.display()),

@@ -151,3 +151,60 @@ async fn a_value_means_the_same_to_the_command_the_api_and_the_console() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_period_turns_retention_on_unless_that_activates_another() {
+    let broker = TestBroker::start().await;
+    let (completed, all) = ("completedRetentionSeconds", "retentionSeconds");
+    // `None` stands for a refusal.
+    for (stored, name, text, expected) in [
+        (json!({}), completed, "1d", Some(true)),
+        (json!({}), all, "forever", Some(false)),
+        (json!({all: 3_600}), all, "2h", Some(true)),
+        (json!({all: 3_600}), all, "60m", Some(false)),
+        (json!({all: 3_600}), completed, "1d", None),
+        (json!({completed: 3_600}), all, "1d", None),
+        (json!({all: 3_600, "retentionEnabled": true}), completed, "1d", Some(true)),
+        (json!({all: 3_600, "retentionEnabled": true}), all, "0", Some(true)),
+    ] {
+        let options = async |queue: &str| {
+            broker.get(&format!("/api/v1/resources/queues/{queue}")).await.json()["options"].clone()
+        };
+        for queue in ["command", "api", "console"] {
+            broker.configure(queue, stored.clone()).await;
+        }
+        let before = options("api").await;
+        says(&broker, i32::from(expected.is_none()), &["queue", "command", "--set", &format!("{name}={text}")]).await;
+        let body = json!({"queue": "api", "mode": "merge", "options": {name: text, "retentionEnabled": "auto"}});
+        broker.configure_reply(&body).await.expect(if expected.is_some() { 200 } else { 400 });
+        let form = format!("name=console&{name}={text}");
+        let page = broker.post("/console/configure-queue", form.clone()).await.text;
+        assert_eq!(page.contains("would also activate"), expected.is_none(), "{stored}: {form}");
+        if let Some((_, rest)) = page.split_once(r#"name="sure" value=""#) {
+            let confirmation = rest.split('"').next().unwrap();
+            broker.post("/console/configure-queue", format!("{form}&sure={confirmation}")).await.expect(200);
+        }
+        for queue in ["command", "api", "console"] {
+            let after = options(queue).await;
+            match expected {
+                Some(is_on) => assert_eq!(after["retentionEnabled"], is_on, "{queue} with {stored}: {name}={text}"),
+                None => assert_eq!(after, before, "{queue} with {stored}: {name}={text}"),
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_strict_request_with_an_option_without_effect_changes_nothing() {
+    let broker = TestBroker::start().await;
+    let strictly = async |options: serde_json::Value| {
+        broker.configure_reply(&json!({"queue": "q", "mode": "merge", "strict": true, "options": options})).await
+    };
+    for name in ["retry_limit", "ttl", "retryBackoff", "priority"] {
+        let refusal = strictly(json!({name: 2})).await.expect(400).text;
+        assert!(refusal.contains(name), "{refusal}");
+    }
+    assert!(broker.db.queue_names().await.is_empty());
+    broker.configure("q", json!({"retryDelay": 5, "priority": 2})).await;
+    strictly(json!({"retryBackoff": 2})).await.expect(200);
+}

@@ -10,6 +10,13 @@ pub fn warnings(options: &QueueOptions) -> impl Iterator<Item = String> {
     [early_expiry, idle_retention, idle_backoff, idle_priority].into_iter().filter_map(|check| check(options))
 }
 
+/// Returns each option that is set, but does nothing without another one, with a sentence that says so. A retention
+/// period is not among them, because users turn retention off and keep its periods.
+pub(super) fn idle_options(options: &QueueOptions) -> impl Iterator<Item = (&'static str, String)> {
+    let checks = [("retryBackoff", idle_backoff(options)), ("priority", idle_priority(options))];
+    checks.into_iter().filter_map(|(name, why)| Some((name, why?)))
+}
+
 /// Returns the message ages, in seconds, at which three rules delete messages: retention of all messages, retention of
 /// consumed messages, and `maxWaitTimeSeconds`. `None` means that the rule is off.
 pub fn deletion_ages(options: &QueueOptions) -> [Option<i32>; 3] {
