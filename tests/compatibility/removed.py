@@ -28,4 +28,17 @@ NAMES: set[str] = {
     *(f"variable {alias}" for aliases in SETTINGS.values() for alias in aliases),
     # A migration now replaces the indexes, so this background task is gone.
     *(f"metric regent_loop_{name} loop: key_indexes" for name in ("passes_total", "restarts_total", "running")),
+    # `declare` now refuses the options of Queen MQ that have no effect.
+    *(
+        f"python {queue}.declare {kind}: {name}"
+        for queue in ("Queue", "AsyncQueue")
+        for kind in ("keywords", "optional")
+        for name in ("ttl", "max_size")
+    ),
+    *(
+        f"typescript {owner} {kind}: {name}"
+        for owner in ("Queue.declare argument 1", "QueueOptions")
+        for kind in ("members", "optional")
+        for name in ("ttl", "maxSize")
+    ),
 }

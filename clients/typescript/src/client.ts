@@ -1,7 +1,8 @@
 import type { Services } from "./context.js";
-import type { Parser } from "./handler.js";
+import { parseWith, type Parser } from "./handler.js";
 import { Http, type HttpOptions } from "./http.js";
 import { encode } from "./json.js";
+import { checkOptions, type NoOptions } from "./known-options.js";
 import { Log, STANDARD_ERROR, type Logger } from "./log.js";
 import { Outbox, outboxes } from "./outbox.js";
 import { Queue } from "./queue.js";
@@ -18,6 +19,8 @@ export interface ClientOptions extends HttpOptions {
   /** Refuses a `connection` that is not in a transaction, such as one whose transaction has already rolled back. */
   requireTransaction?: boolean;
 }
+
+type Method = "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
 
 const CLIENT_OPTIONS = [
   "url",
@@ -38,8 +41,8 @@ export class Regent {
 
   constructor(options: ClientOptions = {}) {
     if (typeof options !== "object") throw new TypeError("pass the broker's address as new Regent({ url })");
+    checkOptions("new Regent", options, CLIENT_OPTIONS);
     const log = new Log(options.logger ?? STANDARD_ERROR);
-    log.unknownOptions("new Regent", options, CLIENT_OPTIONS);
     const receipts = new Receipts(log, flag("requireTransaction", options.requireTransaction) ?? false);
     this.#services = { http: new Http(options, log), receipts };
     this.#outbox = new Outbox(this.#services, options.messageHeaders);
@@ -50,25 +53,28 @@ export class Regent {
    * A queue whose payloads have the type T. `parse` is a function or a Zod schema. If it throws for a received payload, that job fails.
    * If it transforms payloads, `Pushed` is their type before that.
    */
-  queue<T = unknown, Pushed = T>(name: string, parse?: Parser<T, Pushed>): Queue<T, Pushed> {
+  queue<T = unknown, Pushed = T>(name: string, parse?: Parser<T, Pushed>, options: NoOptions = {}): Queue<T, Pushed> {
+    checkOptions("queue", options, []);
     if (name == null) throw new TypeError("a queue needs a name");
-    return new Queue(text("a queue's name", name), this.#services, this.#outbox, parse);
+    return new Queue(text("a queue's name", name), this.#services, this.#outbox, parse && parseWith(parse));
   }
 
   /** The queues of a namespace, such as `mail.urgent` and `mail.bulk` for `mail`. Its workers serve the highest `priority` first. */
-  namespace<T = unknown>(name: string, parse?: Parser<T>): Namespace<T> {
+  namespace<T = unknown>(name: string, parse?: Parser<T>, options: NoOptions = {}): Namespace<T> {
+    checkOptions("namespace", options, []);
     if (typeof name !== "string" || name === "") throw new TypeError("a namespace needs a name");
-    return new Namespace(name, this.#services, parse);
+    return new Namespace(name, this.#services, parse && parseWith(parse));
   }
 
   /** Runs the results of `queue.worker` and `queue.batchWorker` with one shutdown. An error that stops one of them stops all. */
   async work(workers: readonly WorkerDefinition[], options: { signal?: AbortSignal } = {}): Working {
-    this.#services.http.log.unknownOptions("regent.work", options, ["signal"]);
+    checkOptions("regent.work", options, ["signal"]);
     return runWorkers(workers, options.signal);
   }
 
   /** Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429. */
-  async request<R = unknown>(method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE", path: `/${string}`, body?: unknown): Promise<R> {
+  async request<R = unknown>(method: Method, path: `/${string}`, body?: unknown, options: NoOptions = {}): Promise<R> {
+    checkOptions("request", options, []);
     if (!path.startsWith("/")) throw new TypeError("path must start with /");
     return this.#services.http.send(method, path, body === undefined ? undefined : encode(body), { idempotent: method === "GET" });
   }

@@ -1,4 +1,6 @@
+import { RequestError } from "./errors.js";
 import type { Http } from "./http.js";
+import { checkOptions } from "./known-options.js";
 import { hasField } from "./responses.js";
 
 /** A number in the option's own unit, or a text such as `"30s"`. */
@@ -27,6 +29,7 @@ export interface QueueOptions {
   namespace?: string;
   task?: string;
   dedupWindowSeconds?: Duration;
+  /** A new or changed period turns it on, unless you pass it. */
   retentionEnabled?: boolean;
   completedRetentionSeconds?: Duration;
   retentionSeconds?: number | string;
@@ -45,27 +48,70 @@ export interface QueueOptions {
   delayedProcessing?: number | string;
   windowBuffer?: number | string;
   minPopWaitTime?: number | string;
-  /** It has no effect. */
-  ttl?: number | string;
-  /** It has no effect. */
-  maxSize?: number | string;
 }
+
+const QUEUE_OPTIONS = [
+  "ordered",
+  "retryLimit",
+  "retryDelay",
+  "retryBackoff",
+  "retryDelayMax",
+  "maxDeliveries",
+  "maxConcurrency",
+  "maxMessagesPerSecond",
+  "maxConcurrencyPerPartition",
+  "maxRatePerPartition",
+  "priority",
+  "namespace",
+  "task",
+  "dedupWindowSeconds",
+  "retentionEnabled",
+  "completedRetentionSeconds",
+  "retentionSeconds",
+  "retentionSinkHold",
+  "retentionSinkHoldMaxSeconds",
+  "maxWaitTimeSeconds",
+  "deadLetterRetentionSeconds",
+  "groupExpirySeconds",
+  "maxStoredBytes",
+  "deadLetterQueue",
+  "dlqAfterMaxRetries",
+  "encryptionEnabled",
+  "leaseTime",
+  "delayedProcessing",
+  "windowBuffer",
+  "minPopWaitTime",
+] satisfies (keyof QueueOptions)[];
+/** The default of these options is no limit. */
+const LIMITS = /^max|^retryDelayMax$|(retention|Expiry)Seconds$/i;
 
 interface Configured {
   warnings?: string[];
 }
 
-export async function declareQueue(http: Http, queue: string, options: QueueOptions): Promise<void> {
-  for (const name of ["maxConcurrencyPerPartition", "maxRatePerPartition", "priority"] as const) {
+/** Checks the options of `declare`, and returns them as the broker needs them. */
+export function declaration(options: QueueOptions): object {
+  checkOptions("declare", options, QUEUE_OPTIONS);
+  for (const [name, value] of Object.entries(options)) {
     // JSON would turn NaN and Infinity into null, which resets the option. That is correct only for an infinite limit.
-    const value = options[name];
-    const isUnlimited = value === Infinity && name !== "priority";
+    const isUnlimited = value === Infinity && LIMITS.test(name);
     if (typeof value === "number" && !Number.isFinite(value) && !isUnlimited) throw new RangeError(`${name} cannot be ${value}`);
   }
+  // Only the broker can tell whether a period is new, and so turns retention on.
+  const periods = [options.retentionSeconds, options.completedRetentionSeconds];
+  const followsPeriods = options.retentionEnabled === undefined && periods.some(Boolean);
   // A broker of 0.7.0 would turn encryption off for null.
-  const named = { ...options, encryptionEnabled: options.encryptionEnabled ?? undefined };
-  const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, options: named });
-  const { warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
-  // The broker warns about each option that it has ignored.
-  for (const warning of warnings) http.log.warn(`queue ${queue}: ${warning}`);
+  return { ...options, encryptionEnabled: options.encryptionEnabled ?? undefined, ...(followsPeriods && { retentionEnabled: "auto" }) };
+}
+
+export async function declareQueue(http: Http, queue: string, options: object): Promise<void> {
+  const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, strict: true, options });
+  const { warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") }).catch(explain);
+  // The broker warns about options that defeat each other. One of 0.7.0 also warns that it does not know `strict`.
+  for (const warning of warnings) if (!warning.startsWith("strict ")) http.log.warn(`queue ${queue}: ${warning}`);
+}
+
+function explain(error: unknown): never {
+  if (!(error instanceof RequestError && /retentionEnabled must be a boolean, got \W+auto\b/.test(error.message))) throw error;
+  throw new RequestError("a broker of 0.7.0 cannot turn retention on by itself; pass retentionEnabled with the period", error.status);
 }

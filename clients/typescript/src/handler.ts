@@ -3,7 +3,7 @@ import type { BatchJob, DeliveredJob, RunningJob } from "./job.js";
 import type { Around } from "./work-options.js";
 
 export type Handler = (jobs: RunningJob[]) => unknown;
-type Parse<T> = (data: unknown) => T;
+export type Parse<T> = (data: unknown) => T;
 
 /** A schema of Zod, which declares its input as Standard Schema defines. */
 interface Schema<T, Input> {
@@ -13,13 +13,8 @@ interface Schema<T, Input> {
 
 export type Parser<T, Input = unknown> = Parse<T> | Schema<T, Input>;
 
-export function singleHandler<T>(
-  handler: (job: DeliveredJob<T>) => unknown,
-  parser?: Parser<T>,
-  around?: Around<DeliveredJob<T>>,
-): Handler {
+export function singleHandler<T>(handler: (job: DeliveredJob<T>) => unknown, parse?: Parse<T>, around?: Around<DeliveredJob<T>>): Handler {
   checkFunctions(handler, around);
-  const parse = parser && parseWith(parser);
   // A job that cannot be parsed fails inside the wrapper, so that an error tracker sees it.
   const run = (job: DeliveredJob<T> & RunningJob) => {
     if (job.failure) throw job.failure.error;
@@ -32,9 +27,8 @@ export function singleHandler<T>(
   };
 }
 
-export function batchHandler<T>(handler: (jobs: BatchJob<T>[]) => unknown, parser?: Parser<T>, around?: Around<BatchJob<T>[]>): Handler {
+export function batchHandler<T>(handler: (jobs: BatchJob<T>[]) => unknown, parse?: Parse<T>, around?: Around<BatchJob<T>[]>): Handler {
   checkFunctions(handler, around);
-  const parse = parser && parseWith(parser);
   return (jobs) => {
     if (parse) parseAll(jobs, parse);
     const runnable = jobs.filter((job) => !job.blocked) as (BatchJob<T> & RunningJob)[];
@@ -48,10 +42,10 @@ function checkFunctions(handler: unknown, around: unknown): void {
   if (around && typeof around !== "function") throw new TypeError("around must be a function");
 }
 
-function parseWith<T>(parser: Parser<T>): Parse<T> {
+export function parseWith<T>(parser: Parser<T>): Parse<T> {
   if (typeof parser === "function") return parser;
   if (typeof parser.parse === "function") return (data) => parser.parse(data);
-  throw new TypeError("the second argument of queue must be a function that parses a payload, or a schema with the method parse");
+  throw new TypeError("the second argument of queue must be a function that parses a payload, or a schema; pass options to declare");
 }
 
 function parseAll(jobs: RunningJob[], parse: Parse<unknown>): void {

@@ -13,7 +13,7 @@ export const STANDARD_ERROR: Logger = {
   info: (message) => console.warn(message),
 };
 
-/** A payload that is passed in place of the options can have any number of different names. */
+/** A warning can name a queue, of which there can be any number. */
 const DISTINCT_WARNINGS_MAX = 1000;
 
 export class Log {
@@ -37,13 +37,6 @@ export class Log {
     if (this.#seen.has(message) || this.#seen.size >= DISTINCT_WARNINGS_MAX) return;
     this.#seen.add(message);
     this.warn(message);
-  }
-
-  unknownOptions(call: string, options: object, known: readonly string[]): void {
-    if (typeof options !== "object") return this.warnOnce(`${call} ignores its options, because they are not an object`);
-    for (const name of Object.keys(options)) {
-      if (!known.includes(name)) this.warnOnce(`${call} ignores the unknown option "${name}"; it accepts ${known.join(", ")}`);
-    }
   }
 
   #write(level: keyof Logger, message: string): void {

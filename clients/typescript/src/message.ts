@@ -1,18 +1,18 @@
 import { randomUUIDv7 } from "node:crypto";
 import { types } from "node:util";
-import { flag, optionalText, text, textHeaders } from "./values.js";
+import { flag, optionalText, text, textHeaders, type Name } from "./values.js";
 
 export interface MessageOptions {
   /** On an ordered queue, the messages of one partition run one after another. */
-  partition?: string;
+  partition?: Name;
   /** A partition stores each id once within the queue's deduplication window. Default: a new UUID. */
-  id?: string;
-  headers?: Record<string, string>;
+  id?: Name;
+  headers?: Record<string, string | number>;
   delayMs?: number;
   /** Delays the job until this time, instead of by `delayMs`. */
   runAt?: Date;
   /** Names a delayed job within its queue. Until it is due, a push with the same key replaces it, and `queue.cancel` removes it. */
-  key?: string;
+  key?: Name;
   /** Runs the job only when its group has finished all earlier jobs of its partition. See `job.deadLettersBefore`. */
   waitForEarlier?: boolean;
 }
@@ -52,7 +52,7 @@ export const MESSAGE_OPTIONS = [
 
 export function createMessage<T>(queue: string, payload: T, options: MessageOptions, commonHeaders?: Record<string, string>): Message<T> {
   const { delayMs, runAt } = options;
-  const key = (runAt == null && delayMs == null) || options.key == null ? undefined : keyText(options.key);
+  const key = options.key == null ? undefined : keyText(options.key);
   // JavaScript programs omit an id with `condition && id`.
   const id = (options.id as unknown) === false || Number.isNaN(options.id) ? undefined : optionalText("id", options.id);
   checkPayload(payload);
@@ -96,7 +96,10 @@ export function keyText(given: unknown): string {
   return key;
 }
 
-function checkTiming({ delayMs, runAt }: MessageOptions): void {
+function checkTiming({ delayMs, runAt, key }: MessageOptions): void {
+  if (key != null && delayMs == null && runAt == null) {
+    throw new TypeError('key needs delayMs or runAt, because only a delayed job can be replaced (did you mean "id" or "partition"?)');
+  }
   if (delayMs != null && !Number.isFinite(delayMs)) throw new RangeError(`delayMs must be a number, not ${delayMs}`);
   if (runAt != null && !(types.isDate(runAt) && Number.isFinite(runAt.getTime()))) throw new TypeError("runAt must be a valid Date");
   if (runAt != null && delayMs != null) throw new TypeError("pass either runAt or delayMs, not both");

@@ -33,7 +33,6 @@ export class Outbox {
 
   message<T>(queue: string, data: T, options: MessageOptions): Message<T> {
     const message = createMessage(queue, data, options, this.messageHeaders?.());
-    if (options.key != null && !message.key) this.services.http.log.warnOnce("a push ignores its key unless it also has runAt or delayMs");
     if (this.recorder) recorders.set(message, this.recorder);
     return message;
   }

@@ -1,13 +1,14 @@
 import type { Connection } from "./connection.js";
 import type { Services } from "./context.js";
-import { declareQueue, type QueueOptions } from "./declare.js";
-import type { Parser } from "./handler.js";
+import { declaration, declareQueue, type QueueOptions } from "./declare.js";
+import type { Parse } from "./handler.js";
+import { checkOptions, type NoOptions } from "./known-options.js";
 import { checkPayload, headersToSend, keyText, MESSAGE_OPTIONS, type Message, type MessageOptions, type PushResult } from "./message.js";
 import type { Outbox } from "./outbox.js";
 import { JobSource } from "./source.js";
 import { lookUp, type JobStatus } from "./status.js";
 import { timerPayload } from "./timers.js";
-import { optionalText, text } from "./values.js";
+import { optionalText, text, type Name } from "./values.js";
 
 export interface PushOptions {
   /** Pushes in this connection's transaction instead of over HTTP. */
@@ -30,25 +31,26 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
     name: string,
     services: Services,
     private readonly outbox: Outbox,
-    parse?: Parser<T>,
+    parse?: Parse<T>,
   ) {
     super(name, services, parse);
   }
 
   /** Sets these options, and keeps the others. If it creates the queue, `mail.urgent` joins the namespace `mail`. */
   async declare(options: QueueOptions = {}): Promise<void> {
-    if (!this.outbox.recorder) await declareQueue(this.services.http, this.name, options);
+    const declared = declaration(options);
+    if (!this.outbox.recorder) await declareQueue(this.services.http, this.name, declared);
   }
 
   /** Prepares a message for `job.ackAndPush`. */
   message(data: Pushed, options: MessageOptions = {}): Message<Pushed> {
-    this.services.http.log.unknownOptions("message", options, MESSAGE_OPTIONS);
+    checkOptions("message", options, MESSAGE_OPTIONS);
     return this.outbox.message(this.name, data, options);
   }
 
   /** Pushes one message. Concurrent pushes share a request, and keep the order of their calls. */
   async push(data: Pushed, options: MessageOptions & PushOptions = {}): Promise<PushResult> {
-    this.services.http.log.unknownOptions("push", options, PUSH_OPTIONS);
+    checkOptions("push", options, PUSH_OPTIONS);
     const message = this.outbox.message(this.name, data, options);
     const [result] = (await this.outbox.push(this.name, [message], options.connection)) as [PushResult];
     return result;
@@ -57,41 +59,41 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
   /** Pushes up to 100,000 messages, and returns a result for each. Those without a `key` travel in one request. */
   async pushMany(items: Iterable<{ data: Pushed } & MessageOptions>, options: PushOptions = {}): Promise<PushResult[]> {
     if (typeof items !== "object" || !(Symbol.iterator in items)) throw new TypeError("pushMany needs a list such as [{ data }]");
-    this.services.http.log.unknownOptions("pushMany", options, ["connection"]);
+    checkOptions("pushMany", options, ["connection"]);
     const messages = Array.from(items, (item) => {
-      const message = this.outbox.message(this.name, item.data, item);
-      this.services.http.log.unknownOptions("an item of pushMany", item, ITEM_FIELDS);
-      return message;
+      checkOptions("an item of pushMany", item, ITEM_FIELDS);
+      return this.outbox.message(this.name, item.data, item);
     });
     return messages.length === 0 ? [] : this.outbox.push(this.name, messages, options.connection);
   }
 
   /** Removes the delayed job with this key. It does nothing if there is none, or if the job has already entered the queue. */
-  async cancel(key: string, options: PushOptions = {}): Promise<void> {
+  async cancel(key: Name, options: PushOptions = {}): Promise<void> {
     const timerKey = keyText(key);
-    this.services.http.log.unknownOptions("cancel", options, ["connection"]);
+    checkOptions("cancel", options, ["connection"]);
     await this.outbox.cancel(this.name, timerKey, options.connection);
   }
 
   /** The state of the newest job with this id in each group, or null if the partition has no such job. */
-  async status(id: NonNullable<MessageOptions["id"]>, options: Pick<MessageOptions, "partition"> = {}): Promise<JobStatus | null> {
-    this.services.http.log.unknownOptions("status", options, ["partition"]);
+  async status(id: Name, options: Pick<MessageOptions, "partition"> = {}): Promise<JobStatus | null> {
+    checkOptions("status", options, ["partition"]);
     const [name, partition] = [optionalText("id", id), optionalText("partition", options.partition)];
     if (name === undefined) throw new TypeError("status needs the id of a job");
     return lookUp(this.services.http, this.name, partition ?? "Default", name);
   }
 
   /** Pushes `data` whenever the cron expression matches. It replaces the schedule of the same name, so it is safe at every start. */
-  async schedule(name: string, cron: string, data: Pushed, options: ScheduleOptions = {}): Promise<void> {
+  async schedule(name: Name, cron: string, data: Pushed, options: ScheduleOptions = {}): Promise<void> {
     checkPayload(data);
-    this.services.http.log.unknownOptions("schedule", options, ["timeZone", "partition", "headers", "waitForEarlier"]);
+    checkOptions("schedule", options, ["timeZone", "partition", "headers", "waitForEarlier"]);
     const [timerKey, partition] = [text("a schedule's name", name), optionalText("partition", options.partition)];
     const repeat = { cron, timeZone: options.timeZone };
     const message = { txn: timerKey, payload: timerPayload(data), partition, headers: headersToSend(options) };
     await this.outbox.changeSchedule({ op: "schedule", queue: this.name, timerKey, ...message, repeat });
   }
 
-  async unschedule(name: string): Promise<void> {
+  async unschedule(name: Name, options: NoOptions = {}): Promise<void> {
+    checkOptions("unschedule", options, []);
     await this.outbox.changeSchedule({ op: "cancel", queue: this.name, timerKey: text("a schedule's name", name) });
   }
 }

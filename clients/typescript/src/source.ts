@@ -1,6 +1,7 @@
 import type { Services } from "./context.js";
-import { batchHandler, singleHandler, type Parser } from "./handler.js";
+import { batchHandler, singleHandler, type Parse } from "./handler.js";
 import type { BatchJob, DeliveredJob } from "./job.js";
+import { checkOptions } from "./known-options.js";
 import {
   BATCH_OPTIONS,
   batchSettings,
@@ -19,7 +20,7 @@ export abstract class JobSource<T> {
   constructor(
     readonly name: string,
     protected readonly services: Services,
-    private readonly parse?: Parser<T>,
+    private readonly parse?: Parse<T>,
   ) {}
 
   /**
@@ -37,15 +38,15 @@ export abstract class JobSource<T> {
 
   /** Takes the arguments of `work`, and defines a worker for `regent.work` without starting it. */
   worker(handler: (job: DeliveredJob<T>) => unknown, options: WorkOptions<T> = {}): WorkerDefinition {
+    checkOptions("a worker", options, WORK_OPTIONS);
     const run = singleHandler(handler, this.parse, options.around);
-    this.services.http.log.unknownOptions("a worker", options, WORK_OPTIONS);
     return new WorkerDefinition(this.services, workSettings({ kind: this.kind, name: this.name }, options), run);
   }
 
   /** Takes the arguments of `workBatch`, and defines a worker for `regent.work` without starting it. */
   batchWorker(handler: (jobs: BatchJob<T>[]) => unknown, options: BatchOptions<T> = {}): WorkerDefinition {
+    checkOptions("a batch worker", options, BATCH_OPTIONS);
     const run = batchHandler(handler, this.parse, options.around);
-    this.services.http.log.unknownOptions("a batch worker", options, BATCH_OPTIONS);
     return new WorkerDefinition(this.services, batchSettings({ kind: this.kind, name: this.name }, options), run);
   }
 }

@@ -3,12 +3,16 @@ import { randomUUID } from "node:crypto";
 import type { Regent } from "./client.js";
 import type { BatchJob, DeliveredJob } from "./job.js";
 import { decode, encode } from "./json.js";
+import { checkOptions } from "./known-options.js";
 import { withoutWait, type Message, type MessageOptions } from "./message.js";
 import { outboxes, recorders } from "./outbox.js";
 
 export interface CapturedPush extends MessageOptions {
   queue: string;
   id: string;
+  partition?: string;
+  headers?: Record<string, string>;
+  key?: string;
   /** The payload as a worker would receive it. */
   data: unknown;
 }
@@ -29,8 +33,7 @@ export interface TestJob<T> extends BatchJob<T> {
 
 /** Creates a job to call a handler with. `capturePushes` sees the messages of its `ackAndPush`. */
 export function makeJob<T>(data: T, fields: Partial<Omit<DeliveredJob, "data" | "ack" | "ackAndPush">> = {}): TestJob<T> {
-  const job: TestJob<T> = {
-    data,
+  const defaults = {
     id: randomUUID(),
     queue: "test",
     partition: "Default",
@@ -41,7 +44,12 @@ export function makeJob<T>(data: T, fields: Partial<Omit<DeliveredJob, "data" | 
     deadLettersBefore: 0,
     createdAt: new Date(),
     signal: new AbortController().signal,
-    ...fields,
+  };
+  checkOptions("makeJob", fields, Object.keys(defaults));
+  const job: TestJob<T> = {
+    data,
+    ...defaults,
+    ...Object.fromEntries(Object.entries<unknown>(fields).filter(([, value]) => value !== undefined)),
     acknowledged: false,
     error: undefined,
     ack: () => job.ackAndPush(),

@@ -1,6 +1,9 @@
 // Normalises options before a path is chosen, because HTTP, timers and SQL would each read other types in their own way.
 import { types } from "node:util";
 
+/** An id, a partition or a key. A number becomes text. */
+export type Name = string | number | bigint;
+
 const ON = /^\s*(true|1|yes|on)\s*$/i;
 
 /** Converts a name or an id, such as a row's number or an object with `toJSON`. */

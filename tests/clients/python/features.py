@@ -163,7 +163,7 @@ def the_application_converts_its_payloads(t):
 def the_types_know_the_options_of_the_broker(t):
     t.call(t.queue.declare(ordered=False, **dict.fromkeys(set(QueueOptions.__annotations__) - {"ordered"})))
     reported = admin.request("GET", f"/api/v1/resources/queues/{t.name}")["options"]
-    equal({re.sub("[A-Z]", r"_\g<0>", name).lower() for name in reported} - QueueOptions.__annotations__.keys(), set())
+    equal({re.sub("[A-Z]", r"_\g<0>", name).lower() for name in reported} - QueueOptions.__annotations__.keys(), {"ttl", "max_size"})
     equal(t.has_logged("unknown"), False)
 
 

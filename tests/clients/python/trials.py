@@ -10,6 +10,7 @@ import batches
 import connections
 import features
 import network
+import options
 import process
 import safety
 from bench import Bench
@@ -26,7 +27,7 @@ def passes(trial, blocking, ordered):
 
 
 def main(only, in_server=False):
-    modules = (safety, features, batches, network, *(() if in_server else (process, connections)))
+    modules = (safety, features, batches, network, options, *(() if in_server else (process, connections)))
     runs = [
         (trial, blocking, ordered)
         for module in modules

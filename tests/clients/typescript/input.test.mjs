@@ -52,18 +52,6 @@ describe("payloads and options", { concurrency: true }, () => {
     assert.equal(s.queue.message(1, { id: NaN }).transactionId.length, 36);
   });
 
-  scenario("an unknown option causes one warning", async (s) => {
-    s.connect({ host: "127.0.0.1" });
-    for (const data of [1, 2]) await s.queue.push(data, { delay: 5, jobId: "a" });
-    await s.queue.pushMany([{ data: 3, opts: {} }]);
-    s.work(() => {}, { limiter: {} });
-    await s.settle();
-    assert.deepEqual(
-      s.warnings.flatMap((text) => /option "(\w+)"/.exec(text)?.[1] ?? []),
-      ["host", "delay", "jobId", "opts", "limiter"],
-    );
-  });
-
   scenario("an option that is null has its default, and an invalid one is named", async (s) => {
     await s.proxy();
     s.work(() => {}, { group: null, start: null, concurrency: null, timeoutSeconds: null });
@@ -112,11 +100,6 @@ describe("payloads and options", { concurrency: true }, () => {
     const headers = { authorization: `Bearer ${process.env.REGENT_TOKEN}` };
     const popped = await fetch(`${process.env.REGENT_URL}/api/v1/pop/queue/${s.name}?wait=true`, { headers });
     assert.match(await popped.text(), /"nanoseconds":1798994129123000000\s*}/);
-  });
-
-  scenario("a key without a time is ignored with one warning", async (s) => {
-    await s.queue.pushMany(["k", "k", 7].map((key) => ({ key, data: key })));
-    assert.deepEqual([(await s.receive(3)).length, s.warned(/key/)], [3, 1]);
   });
 
   scenario("a worker reads inherited options", async (s) => {

@@ -3,18 +3,22 @@
 import re
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import timedelta
 from typing import Any, Generic, Protocol, TypedDict, Unpack
 from urllib.parse import quote
 
 from ._api import Api, Steps, read_any, read_object
 from ._codec import Codec, Dump, Parse
+from ._errors import RequestError
 from ._json import Json, encode
+from ._known_options import check_options
 from ._log import log
-from ._message import Message, MessageOptions, PushResult, T, key_of, milliseconds, timer
+from ._message import Message, MessageOptions, PushResult, T, key_of, timer
+from ._queue_options import declaration
 from ._receipts import Receipts
 from ._values import Name, plain, switch
 from ._work.options import Plan, Source, SourceKind
+
+PUSH_OPTIONS = (*MessageOptions.__annotations__, "connection")
 
 
 class ClientOptions(TypedDict, total=False):
@@ -48,6 +52,7 @@ class Capture(Protocol):
 
 class BaseRegent:
     def __init__(self, url: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
+        check_options("a client", options, ["url", *ClientOptions.__annotations__])
         rest = dict(options)
         self._message_headers: Callable[[], Mapping[str, str] | None] | None = rest.pop("message_headers", None)
         if not (self._message_headers is None or callable(self._message_headers)):
@@ -86,6 +91,9 @@ class BaseSource(Generic[T]):
 class BaseQueue(BaseSource[T]):
     def message(self, data: T, **options: Unpack[MessageOptions]) -> Message[T]:
         """Prepares a message for `push_many` or `job.ack_and_push`."""
+        check_options("a push", options, PUSH_OPTIONS)
+        if "connection" in options:
+            raise TypeError("a message takes no connection; pass it to push_many")
         if isinstance(data, Message):
             raise TypeError("pass a prepared message to push_many, or its payload to push")
         if self._client._message_headers:
@@ -110,23 +118,23 @@ class BaseQueue(BaseSource[T]):
         return [PushResult(message.item["transactionId"], "queued" if connection is None else "staged") for message in messages]
 
     def _declare(self, options: Mapping[str, object]) -> Steps[None]:
-        values = {name: f"{milliseconds(value)}ms" if isinstance(value, timedelta) else plain(value) for name, value in options.items()}
-        named = {re.sub("_(.)", lambda match: match[1].upper(), name): value for name, value in values.items()}
-        # A broker of 0.7.0 would turn encryption off for null.
-        if named.get("encryptionEnabled") is None:
-            named.pop("encryptionEnabled", None)
-        body = encode({"queue": self.name, "mode": "merge", "labelsFromName": True, "options": named})
+        body = encode({"queue": self.name, "mode": "merge", "labelsFromName": True, "strict": True, "options": declaration(options)})
         if self._client._capture is not None:
             return
-        result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
-        # The broker warns about each option that it has ignored.
+        try:
+            result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
+        except RequestError as error:
+            if re.search(r"retentionEnabled must be a boolean, got \W+auto\b", str(error)):
+                raise RequestError("a broker of 0.7.0 cannot turn retention on by itself; pass retention_enabled with the period") from None
+            raise
+        # The broker warns about options that defeat each other. One of 0.7.0 also warns that it does not know `strict`.
         for warning in result.get("warnings", ()):
-            log.warning("queue %s: %s", self.name, warning)
+            if not warning.startswith("strict "):
+                log.warning("queue %s: %s", self.name, warning)
 
     def _schedule(self, name: Name, cron: str, data: T, *, time_zone: str = "UTC", **options: Any) -> list[Json]:
         """The timer operations to send."""
-        if unknown := options.keys() - ScheduleOptions.__annotations__.keys():
-            raise TypeError(f"unknown option {min(unknown)}; a schedule takes {', '.join(ScheduleOptions.__annotations__)}")
+        check_options("a schedule", options, ScheduleOptions.__annotations__)
         name = key_of(name, "name")
         operation = timer(Message(self.name, self._codec.write(data), id=name, **{"partition": "Default", **options}).item)
         repeat = {"cron": plain(cron), "timeZone": plain(time_zone)}

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypedDict, Unpack
 from ._client import BaseRegent
 from ._job import AsyncJob, BaseJob, Job
 from ._json import encode
+from ._known_options import check_options
 from ._message import WAIT, Message, T, without_wait
 
 __all__ = ["Pushed", "Pushes", "capture_pushes", "make_async_job", "make_job"]
@@ -118,8 +119,7 @@ class _AsyncJob(AsyncJob[T]):
 
 
 def _fill(job: BaseJob[T], data: T, fields: _JobFields) -> None:
-    if unknown := fields.keys() - _JobFields.__annotations__.keys():
-        raise TypeError(f"a job has no field {min(unknown)}")
+    check_options("a test's job", fields, _JobFields.__annotations__)
     named = {"transactionId": fields.get("id", str(uuid.uuid4())), "createdAt": fields.get("created_at", datetime.now(UTC)).isoformat()}
     delivery = {"data": data, "partition": "Default", "attempt": 1, "failures": 0, "retryLimit": 0, **fields, **named}
     BaseJob.__init__(job, fields.get("queue", "test"), delivery)

@@ -27,6 +27,10 @@ const events: Queue<Event> = regent.queue("events");
 events.pushMany([{ data: { type: "created", name: "Ann" } }, { data: { type: "deleted" } }]);
 events.work(({ data }) => data.type === "created" && data.name.length);
 
+events.push({ type: "deleted" }, { id: 7, partition: 7n, key: 7, delayMs: 0 });
+events.cancel(7);
+events.status(7, { partition: 7 });
+
 events.declare({ retentionSeconds: "7d", maxStoredBytes: "10GB" });
 // @ts-expect-error The option is misspelled.
 events.declare({ ordered: false, retrylimit: 5 });
