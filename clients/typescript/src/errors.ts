@@ -1,3 +1,4 @@
+import { checkOptions } from "./known-options.js";
 import type { PushResult } from "./message.js";
 import { flag } from "./values.js";
 
@@ -99,6 +100,7 @@ export class RetryLater extends Error {
     options?: { wholePartition?: boolean },
   ) {
     super(`retry in ${delayMs} ms`);
+    checkOptions("RetryLater", options ?? {}, ["wholePartition"]);
     this.wholePartition = flag("wholePartition", options?.wholePartition);
     if (!(delayMs >= 0 && delayMs <= RETRY_DELAY_MAX_MS)) throw new RangeError(`delayMs must be from 0 to 30 days, not ${delayMs}`);
   }
@@ -107,4 +109,9 @@ export class RetryLater extends Error {
 /** Throw this from a handler to make the job a dead letter immediately. */
 export class DeadLetter extends Error {
   override name = "DeadLetter";
+
+  constructor(message?: string, options?: { cause?: unknown }) {
+    super(message, options);
+    checkOptions("DeadLetter", options ?? {}, ["cause"]);
+  }
 }

@@ -59,6 +59,7 @@ export class Http {
     if (urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url) && URL.canParse(url))) {
       throw new TypeError("url must be an http:// or https:// address");
     }
+    if (options.ca && !urls.some((url) => url.startsWith("https:"))) throw new TypeError("ca has no effect without an https:// url");
     if (!(this.timeoutMs > 0 && this.timeoutMs < 2 ** 31)) throw new RangeError("timeoutMs must be positive, and at most 24 days");
     this.#brokers = urls.map((url) => brokerAt(new URL(url), options));
   }

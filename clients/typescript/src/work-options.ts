@@ -95,6 +95,7 @@ export function workSettings(source: SourceName, options: CommonOptions): Settin
   const delays = options.retryDelaysMs ?? RETRY_DELAYS_MS;
   if (typeof group !== "string") throw new TypeError(`group must be a string, not a value of the type ${typeof group}`);
   if (!["all", "new"].includes(start)) throw new RangeError(`start must be "all" or "new", not ${start}`);
+  if (start === "new" && group === DEFAULT_GROUP) throw new TypeError('start: "new" needs a named group');
   if (newestOnly && source.kind === "namespace") throw new TypeError("newestOnly needs a single queue, not a namespace");
   if (newestOnly && group === DEFAULT_GROUP) throw new TypeError("newestOnly needs a named group");
   if (!Array.isArray(delays)) throw new TypeError("retryDelaysMs must be an array of milliseconds");

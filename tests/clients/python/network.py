@@ -112,9 +112,9 @@ def a_password_is_sent_and_never_shown(t):
 
 
 @trial
-def an_option_that_the_broker_ignores_is_logged(t):
-    t.call(t.queue.declare(retry_limit=1, max_jobs_per_moon=2))
-    equal(t.has_logged("maxJobsPerMoon is unknown and was ignored"), True)
+def options_that_defeat_each_other_are_logged(t):
+    t.call(t.queue.declare(delayed_processing=20, max_wait_time_seconds=10))
+    equal(t.has_logged("before they are delivered"), True)
 
 
 def relay(t, host, greet):

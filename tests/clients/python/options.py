@@ -1,5 +1,6 @@
 """An option works, or the call raises."""
 
+import ssl
 from datetime import timedelta
 from decimal import Decimal
 
@@ -19,6 +20,7 @@ def an_unknown_option_names_the_one_that_was_probably_meant(t):
         (t.connect, {"timeout_ms": "timeout, which does not take milliseconds", "cafile": "ssl_context"}),
         (lambda **options: t.queue.push(1, **options), {"countdown": "delay", "job_id": "id", "db": "connection"}),
         (lambda **options: t.queue.schedule("k", "0 0 29 2 *", 1, **options), {"timezone": "time_zone"}),
+        (lambda **options: t.queue.worker(t.handler(t.note), **options), {"time_limit": "timeout_seconds"}),
         (lambda **options: make_job(1, **options), {"attempts": "attempt"}),
         (
             lambda **options: t.queue.declare(retry_limit=9, **options),
@@ -28,6 +30,10 @@ def an_unknown_option_names_the_one_that_was_probably_meant(t):
         for wrong, right in names.items():
             with raises(TypeError, f"unknown option {wrong} .did you mean {right}[?]"):
                 t.call(call(**{wrong: 5}))
+    with raises(ValueError, "needs a named group"):
+        t.queue.worker(t.handler(t.note), start="new")
+    with raises(ValueError, "ssl_context has no effect"):
+        t.connect(ssl_context=ssl.create_default_context())
     with capture_pushes(t.regent), raises(TypeError, "unknown option ttl"):
         t.call(t.queue.declare(ttl=5))
     with raises(RequestError, "retryBackoff has no effect until you set retryDelay"):

@@ -107,9 +107,9 @@ describe("the network", { concurrency: true }, () => {
     assert.equal((await s.receive(4))[0].data, "é");
   });
 
-  scenario("an option that the broker ignores is logged", async (s) => {
-    await s.queue.declare({ retryLimit: 1, maxJobsPerMoon: 2 });
-    assert.equal(s.warned(/maxJobsPerMoon is unknown and was ignored/), 1);
+  scenario("options that defeat each other are logged", async (s) => {
+    await s.queue.declare({ delayedProcessing: 20, maxWaitTimeSeconds: 10 });
+    assert.equal(s.warned(/before they are delivered/), 1);
   });
 
   onBothKinds("a broker that is too old stops a worker that has met a newer one", async (s) => {

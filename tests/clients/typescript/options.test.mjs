@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { describe } from "node:test";
-import { Regent } from "regent-client";
+import { DeadLetter, Regent, RetryLater } from "regent-client";
 import { capturePushes, makeJob } from "regent-client/testing";
 import { admin, scenario } from "./scenario.mjs";
 
@@ -28,12 +28,16 @@ describe("an option works, or the call throws", { concurrency: true }, () => {
       (options) => queue.worker(handler, options),
       (options) => regent.namespace("n").batchWorker(handler, options),
       (options) => makeJob(1, options),
+      (options) => new RetryLater(1, options),
+      (options) => new DeadLetter("no", options),
     ];
     for (const call of calls) {
       await assert.rejects(async () => call({ moon: null }), { name: "TypeError", message: /has no option "moon"; it takes/ });
       for (const other of [5, new Date(), new Map()]) await assert.rejects(async () => call(other), TypeError);
     }
     assert.throws(() => regent.queue("q", { ordered: false }), /pass options to declare/);
+    assert.throws(() => queue.worker(handler, { start: "new" }), /needs a named group/);
+    assert.throws(() => new Regent({ ca: "-----BEGIN CERTIFICATE-----" }), /ca has no effect/);
     assert.deepEqual(s.requests, []);
   });
 

@@ -96,6 +96,8 @@ class Api:
             raise ValueError("timeout must be positive")
         if ssl_context is not None and not hasattr(ssl_context, "wrap_socket"):
             raise TypeError("ssl_context must be an SSLContext, such as ssl.create_default_context(cafile=...)")
+        if ssl_context is not None and not any(broker.is_tls for broker in self._brokers):
+            raise ValueError("ssl_context has no effect without an https:// url")
         self.timeout, self.ssl_context = timeout, ssl_context
         self._token = os.environ.get("REGENT_TOKEN") if token is None else token
         self._headers = {"Content-Type": "application/json", "User-Agent": "regent-client"}

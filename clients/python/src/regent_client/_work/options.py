@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Any, Literal, NamedTuple, Self, TypedDict
 
 from .._codec import Codec
+from .._known_options import check_options
 from .._message import milliseconds
 from .._values import plain, switch
 
@@ -85,9 +86,7 @@ class Plan:
     @classmethod
     def of(cls, source: Source, codec: Codec, handler: Callable[[Any], Any], options: Mapping[str, Any], is_batch: bool = False) -> Self:
         """An option that is None has its default, because it usually comes from a variable that is not set."""
-        known = (BatchOptions if is_batch else WorkOptions).__annotations__
-        if unknown := options.keys() - known.keys():
-            raise TypeError(f"unknown option {min(unknown)}; a worker takes {', '.join(known)}")
+        check_options("a worker", options, (BatchOptions if is_batch else WorkOptions).__annotations__)
         given = {name: plain(value) for name, value in options.items()}
         given = {name: value for name, value in given.items() if value is not None and (name, value) != ("group", "")}
         for name, value in given.items():
@@ -118,6 +117,8 @@ class Plan:
         ):
             if not is_valid:
                 raise ValueError(f"{name} must be {expected}, not {getattr(self, name)!r}")
+        if self.start == "new" and self.group == DEFAULT_GROUP:
+            raise ValueError("start='new' needs a named group")
         if self.newest_only and self.source.kind == "namespace":
             raise ValueError("newest_only needs a single queue, not a namespace")
         if self.newest_only and self.group == DEFAULT_GROUP:
