@@ -92,17 +92,20 @@ const RETRY_DELAY_MAX_MS = 30 * 86_400_000;
 export class RetryLater extends Error {
   override name = "RetryLater";
 
+  readonly delayMs: number;
   readonly wholePartition?: boolean;
 
-  /** With `wholePartition`, no worker of the group starts another job of the same partition meanwhile. */
-  constructor(
-    readonly delayMs: number,
-    options?: { wholePartition?: boolean },
-  ) {
+  /**
+   * A negative delay counts as 0, and one above 30 days as 30 days.
+   * With `wholePartition`, no worker of the group starts another job of the same partition meanwhile.
+   */
+  constructor(delayMs: number, options?: { wholePartition?: boolean }) {
     super(`retry in ${delayMs} ms`);
     checkOptions("RetryLater", options ?? {}, ["wholePartition"]);
     this.wholePartition = flag("wholePartition", options?.wholePartition);
-    if (!(delayMs >= 0 && delayMs <= RETRY_DELAY_MAX_MS)) throw new RangeError(`delayMs must be from 0 to 30 days, not ${delayMs}`);
+    // The delay often comes from another server's `Retry-After`, and an error would fail the job.
+    this.delayMs = Math.min(Math.max(delayMs, 0), RETRY_DELAY_MAX_MS);
+    if (Number.isNaN(this.delayMs)) throw new RangeError(`delayMs must be a number of milliseconds, not ${delayMs}`);
   }
 }
 
@@ -114,4 +117,22 @@ export class DeadLetter extends Error {
     super(message, options);
     checkOptions("DeadLetter", options ?? {}, ["cause"]);
   }
+}
+
+/** @internal Replaces an `AggregateError` that holds only `RetryLater` and `DeadLetter` by the one that decides. */
+export function ungroup(thrown: unknown): unknown {
+  if (!isGroup(thrown)) return thrown;
+  const all = new Set<unknown>([thrown]);
+  for (const error of all) if (isGroup(error)) for (const member of error.errors) all.add(member);
+  const members = [...all].filter((error) => !isGroup(error));
+  if (members.length === 0 || !members.every((error) => error instanceof RetryLater || error instanceof DeadLetter)) return thrown;
+  const later = members.filter((error) => error instanceof RetryLater);
+  const longestMs = later.reduce((ms, error) => Math.max(ms, error.delayMs), 0);
+  const wholePartition = later.some((error) => error.wholePartition);
+  return members.find((error) => error instanceof DeadLetter) ?? new RetryLater(longestMs, { wholePartition });
+}
+
+/** An empty group is an error in itself, as from `Promise.any([])`. */
+function isGroup(error: unknown): error is AggregateError {
+  return error instanceof AggregateError && Array.isArray(error.errors) && error.errors.length > 0;
 }

@@ -1,7 +1,7 @@
 import { clock, sleep } from "./clock.js";
 import type { Connection } from "./connection.js";
 import type { WorkerContext } from "./context.js";
-import { TransactionError } from "./errors.js";
+import { TransactionError, ungroup } from "./errors.js";
 import { copy, encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
 import { ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
@@ -199,7 +199,7 @@ export class RunningJob implements BatchJob {
   }
 
   fail(error: unknown): void {
-    if (!this.#abandoned && !this.#hasEnded) this.block({ error });
+    if (!this.#abandoned && !this.#hasEnded) this.block({ error: ungroup(error) });
   }
 
   /** Fails the job, and keeps it and the rest of its lane from further calls. */

@@ -6,6 +6,9 @@ import { RegentError, RetryLater } from "./errors.js";
 import type { Failure, RunningJob } from "./job.js";
 import { isRetry, type Lane } from "./lease.js";
 
+/** A job that keeps postponing itself by 0 would otherwise run as fast as the broker can deliver it. */
+const REPEATED_DELAY_MIN_MS = 100;
+
 /** Turns the end of a handler into acks. On an ordered queue, an ack also completes the earlier jobs of its lane. */
 export class Outcomes {
   /** The jobs of a batch can share a failure, which is logged once at each level. */
@@ -75,7 +78,9 @@ export class Outcomes {
   }
 
   #nack(job: RunningJob, failure: Failure): Nack {
-    return nackFor(failure, job.failures, this.worker.settings.retryDelaysMs);
+    const nack = nackFor(failure, job.failures, this.worker.settings.retryDelaysMs);
+    const isRepeated = nack.delayMs !== undefined && job.attempt > job.failures + 1;
+    return isRepeated ? { ...nack, delayMs: Math.max(nack.delayMs ?? 0, REPEATED_DELAY_MIN_MS) } : nack;
   }
 
   /** A batch has also started the later jobs of an ordered lane, unless this job ran alone as a retry. */

@@ -3,7 +3,7 @@ import { NOT_STARTED, type Acks } from "./acks.js";
 import { WAIT_MAX_MS } from "./backlog.js";
 import { clock, nextTurn } from "./clock.js";
 import type { WorkerContext } from "./context.js";
-import { LeaseLostError } from "./errors.js";
+import { LeaseLostError, ungroup } from "./errors.js";
 import type { Handler } from "./handler.js";
 import { RunningJob, type Failure } from "./job.js";
 import { isLost, type Lane } from "./lease.js";
@@ -125,7 +125,7 @@ export class Runner {
     try {
       await (this.#timeLimit ? this.#timeLimit.run(jobs, start) : start());
     } catch (error) {
-      thrown = { error };
+      thrown = { error: ungroup(error) };
     }
     for (const job of jobs) job.endCall();
     return this.#calls.delete(parts) ? { thrown } : undefined;

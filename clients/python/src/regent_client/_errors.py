@@ -1,8 +1,12 @@
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
+from typing import TypeVar
 
 from ._message import PushResult, milliseconds
-from ._values import switch
+from ._values import plain, switch
+
+RETRY_DELAY_MAX = timedelta(days=30)
+Raised = TypeVar("Raised", bound=BaseException | None)
 
 
 class RegentError(Exception):
@@ -66,6 +70,7 @@ class TransactionError(RegentError):
 class RetryLater(Exception):
     """Raise this in a handler to run the job again after `delay` seconds, without using up a retry.
 
+    A negative delay counts as 0, and one above 30 days as 30 days.
     With `whole_partition`, no worker of the group starts another job of the same partition meanwhile.
     """
 
@@ -75,10 +80,37 @@ class RetryLater(Exception):
     def __init__(self, delay: float | timedelta, *, whole_partition: bool = False) -> None:
         super().__init__(delay)
         self.whole_partition = switch("whole_partition", whole_partition)
-        self.delay_ms = milliseconds(delay)
-        if not 0 <= self.delay_ms <= milliseconds(timedelta(days=30)):
-            raise ValueError(f"delay must be from 0 to 30 days, not {delay}")
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else plain(delay)
+        # The delay often comes from another server's `Retry-After`, and an error would fail the job.
+        if hasattr(seconds, "__float__"):
+            seconds = min(max(seconds, 0), RETRY_DELAY_MAX.total_seconds())
+        self.delay_ms = milliseconds(seconds, "delay")
 
 
 class DeadLetter(Exception):
     """Raise this in a handler to make the job a dead letter immediately."""
+
+
+def ungroup(raised: Raised) -> Raised | RetryLater | DeadLetter:
+    """Replaces a group that holds only `RetryLater` and `DeadLetter`, as a `TaskGroup` raises it, by the one that decides."""
+    if not isinstance(raised, BaseExceptionGroup):
+        return raised
+    members = list(_members(raised))
+    hopeless = [member for member in members if isinstance(member, DeadLetter)]
+    later = [member for member in members if isinstance(member, RetryLater)]
+    if not all(isinstance(member, DeadLetter | RetryLater) for member in members):
+        return raised
+    if hopeless:
+        return hopeless[0]
+    return RetryLater(
+        timedelta(milliseconds=max(one.delay_ms for one in later)), whole_partition=any(one.whole_partition for one in later)
+    )
+
+
+def _members(raised: BaseException) -> Iterator[BaseException]:
+    pending = [raised]
+    while pending:
+        if isinstance(error := pending.pop(), BaseExceptionGroup):
+            pending += reversed(error.exceptions)
+        else:
+            yield error

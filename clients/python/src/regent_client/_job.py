@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, NoReturn
 from . import _sql
 from ._api import Api, Steps, read_object
 from ._clock import monotonic
-from ._errors import TransactionError
+from ._errors import TransactionError, ungroup
 from ._json import Json, encode
 from ._message import ORIGINAL_ID, Message, T, timers, without_wait
 from ._receipts import Receipts
@@ -59,7 +59,7 @@ class BaseJob(Generic[T]):
 
     def fail(self, error: BaseException | str) -> None:
         """Fails this job of a batch, as raising `error` would. On an ordered queue, the later jobs of its partition run again too."""
-        self.error = error if isinstance(error, BaseException) else Exception(error)
+        self.error = ungroup(error) if isinstance(error, BaseException) else Exception(error)
         later = self._next
         while later and not later._follows_failure:
             later._follows_failure, later = True, later._next

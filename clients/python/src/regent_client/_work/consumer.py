@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any
 
 from .._api import Api, read_object
-from .._errors import Cancelled, DeadLetter, RegentError, RetryLater
+from .._errors import Cancelled, DeadLetter, RegentError, RetryLater, ungroup
 from .._job import BaseJob
 from .._json import Json, encode
 from .._log import log
@@ -125,6 +125,7 @@ class Consumer:
             self._abandoned.discard(run)
             return
         self._pace.record(now - run.started_at)
+        raised = ungroup(raised)
         if isinstance(raised, WrongForm):
             run.is_interrupted = True
             self._fail(TypeError(*raised.args), now)
@@ -247,7 +248,7 @@ class Consumer:
                 acks.add(lane, job._delivery, None, now)
                 continue
             # An interrupted handler may have returned early, so its job is not complete.
-            nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, self.plan.retry_delay_ms(job.failures))
+            nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, job, self.plan.retry_delay_ms(job.failures))
             # On an ordered queue, the delay of the nack holds the whole partition.
             if isinstance(error, RetryLater) and error.whole_partition and not (is_interrupted or lane.lease.ordered):
                 self._postponements.add(job, error.delay_ms, now)

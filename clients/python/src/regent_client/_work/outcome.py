@@ -1,8 +1,10 @@
 """What a worker reports about a job."""
 
 import traceback
+from typing import Any
 
 from .._errors import DeadLetter, RetryLater
+from .._job import BaseJob
 from .._json import Json
 
 INTERRUPTED: Json = {"status": "retry"}
@@ -11,11 +13,14 @@ NOT_COMMITTED = "the handler acknowledged the job in a transaction that did not 
 ERROR_LENGTH_MAX = 2000
 CAUSES_MAX = 8
 SEPARATOR = "; caused by "
+# A job that keeps postponing itself by 0 would otherwise run as fast as the broker can deliver it.
+REPEATED_DELAY_MIN_MS = 100
 
 
-def nack_for(raised: BaseException | str, delay_ms: int) -> Json:
+def nack_for(raised: BaseException | str, job: BaseJob[Any], delay_ms: int) -> Json:
     if isinstance(raised, RetryLater):
-        return {"status": "retry", "delayMs": raised.delay_ms}
+        is_repeated = job.attempt > job.failures + 1
+        return {"status": "retry", "delayMs": max(raised.delay_ms, REPEATED_DELAY_MIN_MS if is_repeated else 0)}
     error = raised if isinstance(raised, str) else describe(raised)
     if isinstance(raised, DeadLetter):
         return {"status": "dlq", "error": error}

@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
-from .._errors import DeadLetter, RetryLater
+from .._errors import DeadLetter, RetryLater, ungroup
 from .._job import BaseJob, Job
 from .._log import log
 from .lease import ERROR, Lane
@@ -122,6 +122,7 @@ class Run:
     def log_failures(self, raised: BaseException | None) -> None:
         if self.is_interrupted:
             return
+        raised = ungroup(raised)
         if self.is_failure(raised):
             blamed = [job for job in self.called if job.error is None and not self.is_blameless(job, raised)]
             is_last = any(job.is_last_attempt or isinstance(raised, DeadLetter) for job in blamed)
