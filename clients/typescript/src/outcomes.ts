@@ -38,8 +38,7 @@ export class Outcomes {
     if (interrupted && clock.now() > lane.lease.expiresAt) return;
     const nack = interrupted || !failure ? INTERRUPTED : this.#nack(job, failure);
     if (failure && nack.error) this.#log(job, failure, nack.status === "dlq");
-    // On an ordered queue, the delay of the nack holds the whole partition.
-    const isWhole = failure?.error instanceof RetryLater && failure.error.wholePartition && !lane.lease.ordered;
+    const isWhole = failure?.error instanceof RetryLater && failure.error.wholePartition;
     if (isWhole && nack.delayMs) this.worker.postpone(job.delivery, nack.delayMs);
     const outcome = { ...nack, started: this.#started(job) };
     if (job.ownAck === "none") this.acks.add(lane, job.delivery, outcome);

@@ -9,6 +9,8 @@ import { pathSegment } from "./values.js";
 const TIMEOUT_MS = 5000;
 /** Concurrent pauses shorten that wait. Each needs a connection, in the broker also one to the database. */
 const CONCURRENT_MAX = 8;
+/** The pause holds the job, so that a resume releases it too. Without any delay, the broker would count the job as stuck. */
+const PAUSED_DELAY_MS = 1000;
 
 /** Pauses the partitions that handlers have postponed as a whole. */
 export class Postponements {
@@ -18,12 +20,15 @@ export class Postponements {
   readonly #ends = new Map<string, number>();
   /** The actions that wait for each unsent or open pause. */
   readonly #waiting = new Map<string, (() => void)[]>();
+  /** Until when each job has postponed its partition. */
+  readonly #asked = new WeakMap<Delivery, number>();
   #hasWarned = false;
 
   constructor(private readonly worker: WorkerContext) {}
 
   add(delivery: Delivery, delayMs: number): void {
     const [id, now] = [delivery.partitionId, clock.now()];
+    this.#asked.set(delivery, now + delayMs);
     if (now + delayMs <= Math.max(this.#ends.get(id) ?? now, now)) return;
     this.#unsent.set(id, { delivery, delayMs });
     this.#ends.set(id, now + delayMs);
@@ -37,6 +42,13 @@ export class Postponements {
     const waiting = this.#waiting.get(partitionId);
     if (waiting) waiting.push(action);
     else action();
+  }
+
+  /** Call this after the pause. If that has failed, the job keeps its own delay. */
+  shorten<Nack extends { delayMs?: number }>(delivery: Delivery, nack?: Nack): Nack | undefined {
+    if (!nack?.delayMs) return nack;
+    const isHeld = (this.#ends.get(delivery.partitionId) ?? -Infinity) >= (this.#asked.get(delivery) ?? Infinity);
+    return isHeld ? { ...nack, delayMs: Math.min(nack.delayMs, PAUSED_DELAY_MS) } : nack;
   }
 
   covers(lane: Lane): boolean {

@@ -249,9 +249,8 @@ class Consumer:
                 continue
             # An interrupted handler may have returned early, so its job is not complete.
             nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, job, self.plan.retry_delay_ms(job.failures))
-            # On an ordered queue, the delay of the nack holds the whole partition.
-            if isinstance(error, RetryLater) and error.whole_partition and not (is_interrupted or lane.lease.ordered):
-                self._postponements.add(job, error.delay_ms, now)
+            if isinstance(error, RetryLater) and error.whole_partition and not is_interrupted:
+                self._postponements.add(job, nack["delayMs"], now)
             if job is jobs[-1]:
                 # This tells the broker that the later jobs of the partition have not started.
                 nack = {**nack, "started": True}

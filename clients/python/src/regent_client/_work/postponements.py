@@ -1,3 +1,4 @@
+import math
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
@@ -6,7 +7,7 @@ from typing import NamedTuple
 from .._api import Api, Steps, path_segment, read_any
 from .._errors import RegentError, RequestError
 from .._job import BaseJob
-from .._json import encode
+from .._json import Json, encode
 from .._log import log
 from .exchange import Exchange
 from .lease import Lane
@@ -16,6 +17,10 @@ from .options import Plan
 TIMEOUT_SECONDS = 5
 # Concurrent pauses shorten that wait. Each needs a connection, in the broker also one to the database.
 CONCURRENT_MAX = 8
+# The pause holds the job, so that a resume releases it too. Without any delay, the broker would count the job as stuck.
+PAUSED_DELAY_MS = 1000
+# The worker notes in a delivery until when it has postponed its partition.
+ASKED = "_asked"
 
 
 class Failure(NamedTuple):
@@ -41,6 +46,7 @@ class Postponements:
 
     def add(self, job: BaseJob[object], delay_ms: int, now: float) -> None:
         id = job._delivery["partitionId"]
+        job._delivery[ASKED] = now + delay_ms / 1000
         if now + delay_ms / 1000 > self._ends.get(id, now):
             self._unsent[id], self._ends[id] = (job, delay_ms), now + delay_ms / 1000
             self._waiting.setdefault(id, [])
@@ -51,6 +57,11 @@ class Postponements:
             self._waiting[id].append(action)
         else:
             action(now)
+
+    def shorten(self, delivery: Json, nack: Json) -> Json:
+        """Call this after the pause. If that has failed, the job keeps its own delay."""
+        is_held = self._ends.get(delivery["partitionId"], -math.inf) >= delivery.get(ASKED, math.inf)
+        return {**nack, "delayMs": min(nack["delayMs"], PAUSED_DELAY_MS)} if is_held and "delayMs" in nack else nack
 
     def covers(self, lane: Lane, now: float) -> bool:
         return now < self._ends.get(lane.deliveries[0]["partitionId"], now)
