@@ -61,13 +61,12 @@ export class Acks {
 
   /** A rejection marks the lane as lost. */
   add(lane: Lane, delivery: Delivery, nack?: Nack): void {
-    this.#enqueue(delivery, { lane, json: ackJson(delivery, nack) });
+    this.#enqueue(delivery, nack, { lane });
   }
 
   /** Sends a nack for a job that may be complete, and returns the broker's verdict. That is `retryable` if there was none. */
   probe(lane: Lane, delivery: Delivery, nack: Nack): Promise<Verdict> {
-    const json = ackJson(delivery, { ...nack, probe: true });
-    return new Promise((resolve) => this.#enqueue(delivery, { lane, json, resolve }));
+    return new Promise((resolve) => this.#enqueue(delivery, { ...nack, probe: true }, { lane, resolve }));
   }
 
   /** Returns a condition that holds once the present acks are done, apart from those that can wait for a transaction or a pause. */
@@ -76,11 +75,12 @@ export class Acks {
     return () => !latest || latest.isDone === true;
   }
 
-  #enqueue(delivery: Delivery, ack: Ack): void {
-    ack.lane.lease.users++;
+  #enqueue(delivery: Delivery, nack: Nack | undefined, { lane, resolve }: Pick<Ack, "lane" | "resolve">): void {
+    lane.lease.users++;
     this.unconfirmed++;
     // Before the pause, the broker would deliver the jobs that are handed back again.
     this.postponements.afterPause(delivery, () => {
+      const ack: Ack = { lane, resolve, json: ackJson(delivery, this.postponements.shorten(delivery, nack)) };
       if (!ack.lane.mayBeLocked) this.#latest = ack;
       (ack.lane.mayBeLocked ? this.#lockedBatcher : this.#batcher).add(ack);
     });

@@ -46,16 +46,17 @@ class Acks:
         return (self._sent or self._waiting)[0].added_at if self._sent or self._waiting else math.inf
 
     def add(self, lane: Lane, delivery: Json, nack: Json | None, now: float, is_check: bool = False) -> None:
+        lane.lease.users += 1
+        self._held += 1
+        # Before the pause, the broker would deliver the jobs that are handed back again.
+        self._postponements.after_pause(delivery["partitionId"], partial(self._enqueue, lane, delivery, nack, is_check), now)
+
+    def _enqueue(self, lane: Lane, delivery: Json, nack: Json | None, is_check: bool, now: float) -> None:
+        nack = nack and self._postponements.shorten(delivery, nack)
         id, outcome = encode(delivery["transactionId"]), f',"keepLease":true,{encode(nack)[1:-1]}' if nack else ""
         # The offset names the message exactly, even if its id repeats or has expired.
         position = f'"partitionId":"{delivery["partitionId"]}","offset":{delivery.get("offset", "null")}'
         json = f'{{"transactionId":{id},{position},"leaseId":"{lane.lease.id}"{outcome}}}'
-        lane.lease.users += 1
-        self._held += 1
-        # Before the pause, the broker would deliver the jobs that are handed back again.
-        self._postponements.after_pause(delivery["partitionId"], partial(self._enqueue, json, lane, is_check), now)
-
-    def _enqueue(self, json: str, lane: Lane, is_check: bool, now: float) -> None:
         self._held -= 1
         self._waiting.append(Ack(json, lane, now, is_check))
 
