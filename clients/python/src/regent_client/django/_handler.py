@@ -17,6 +17,7 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 
 from .. import DeadLetter, Job, RetryLater
+from .._errors import ungroup
 from ._registry import discover
 from .backend import RegentBackend
 
@@ -98,7 +99,10 @@ def _update(result: object, **fields: object) -> None:
 def _call_in_time(job: Job[Any], result: "TaskResult[..., Any]") -> object:
     """A thread cannot be stopped, so a task can end after the worker has reported its job as failed."""
     try:
-        value = _call(job, result)
+        try:
+            value = _call(job, result)
+        except BaseExceptionGroup as group:
+            raise ungroup(group) from group.__cause__
     except RetryLater:
         if not job._given_up or job._own_ack != "none":
             raise
