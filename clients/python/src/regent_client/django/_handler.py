@@ -102,7 +102,9 @@ def _call_in_time(job: Job[Any], result: "TaskResult[..., Any]") -> object:
         try:
             value = _call(job, result)
         except BaseExceptionGroup as group:
-            raise ungroup(group) from group.__cause__
+            if (verdict := ungroup(group)) is group:
+                raise
+            raise verdict from verdict.__cause__
     except RetryLater:
         if not job._given_up or job._own_ack != "none":
             raise
