@@ -13,6 +13,8 @@ export interface Delivery {
   offset: number;
   attempt: number;
   failures: number;
+  /** Whether the broker delivers the job alone, because it keeps failing or losing its lease. */
+  suspect?: boolean;
   skipped?: number;
   deadLettersBefore?: number;
   /** Only in a pop by namespace. */
@@ -42,6 +44,8 @@ const RENEWAL_GAP_MS = 100;
 export class Lease {
   expiresAt: number;
   renewAt: number;
+  /** Its jobs do not start earlier. */
+  startAt = -Infinity;
   /** The number of unfinished lanes and unconfirmed acks. The lease is renewed until none is left. */
   users = 0;
   /** In a namespace, that of the jobs' queues. */

@@ -1,7 +1,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { NOT_STARTED, type Acks } from "./acks.js";
 import { WAIT_MAX_MS } from "./backlog.js";
-import { clock, nextTurn } from "./clock.js";
+import { clock, nextTurn, sleep } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import { LeaseLostError, ungroup } from "./errors.js";
 import type { Handler } from "./handler.js";
@@ -102,6 +102,7 @@ export class Runner {
     const now = clock.now();
     if (now - slot.yieldedAt > YIELD_MS) return this.#yield(slot, now);
     for (const { lease } of lanes) {
+      if (now < lease.startAt) return sleep(lease.startAt - now);
       const renewal = this.renewals.pending(lease, now);
       if (renewal) return renewal.then(() => (slot.yieldedAt = -Infinity));
     }

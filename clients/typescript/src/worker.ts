@@ -15,6 +15,7 @@ import { Postponements } from "./postponements.js";
 import type { Receipts } from "./receipts.js";
 import { Renewals } from "./renewals.js";
 import { Runner, type Slot } from "./runner.js";
+import { Suspects, WAITS_ITS_TURN } from "./suspects.js";
 import type { Settings } from "./work-options.js";
 
 /** The pause after an empty pop that did not wait, as in pop maintenance mode. */
@@ -39,6 +40,7 @@ export class Worker implements WorkerContext {
   readonly #polling = new AbortController();
   readonly #closed = new AbortController();
   readonly #renewals = new Renewals(this);
+  readonly #suspects = new Suspects(this);
   #freeSlots: number;
   #polledAt = 0;
   #tickedAt = 0;
@@ -174,10 +176,11 @@ export class Worker implements WorkerContext {
     this.#renewals.add(lease);
     this.#backlog.flush = false;
     this.#pace.ordered = lease.ordered;
+    const isAdmitted = this.#suspects.admit(lease, deliveries);
     for (const lane of lanes) {
-      if (this.stopping || this.#postponements.covers(lane)) {
+      if (this.stopping || !isAdmitted || this.#postponements.covers(lane)) {
         lease.users--;
-        this.#handBack([lane]);
+        this.#acks.add(lane, lane.deliveries[0], isAdmitted ? NOT_STARTED : WAITS_ITS_TURN);
       } else this.#backlog.add(lane);
     }
     this.#dispatch();

@@ -19,6 +19,7 @@ from .pace import BATCH_MAX, Pace
 from .pops import Pops
 from .postponements import Postponements
 from .run import Run, WrongForm, level
+from .suspects import WAITS_ITS_TURN, Suspects
 
 TICK_SECONDS = 0.1
 DECAY_SECONDS = 0.25
@@ -48,7 +49,7 @@ class Consumer:
         self._wait_max = WAIT_MAX_SECONDS[plan.source.kind]
         self._pace, self._backlog = Pace(plan.concurrency), Backlog()
         self._pause = Pause(plan.retry_delay_ms(0) / 1000)
-        self._postponements = Postponements(api, plan)
+        self._postponements, self._suspects = Postponements(api, plan), Suspects(plan)
         self._pops, self._acks = Pops(api, plan), Acks(api, plan, self._postponements, self._checked)
         # A handler that was given up after its ack from SQL may still hold a lock. Its nack must not hold up the other acks.
         self._locked_acks = Acks(api, plan, self._postponements, self._checked)
@@ -94,14 +95,14 @@ class Consumer:
 
     def idle_seconds(self, now: float) -> float:
         """How long the runner may sleep if nothing happens."""
-        due_in = max(self._backlog.due_at(self.plan.size, self.plan.wait), self._pause.until) - now
+        due_in = max(self._backlog.due_at(self.plan.size, self.plan.wait), self._pause.until, self._suspects.start_at) - now
         return due_in if 0 < due_in < TICK_SECONDS else TICK_SECONDS
 
     def startable(self, now: float) -> int:
         """How many handlers could start now."""
         plan, backlog = self.plan, self._backlog
         wait = 0 if plan.until_empty and self.empty_at > -math.inf else plan.wait
-        if self._is_stopping or now < max(backlog.due_at(plan.size, wait), self._pause.until):
+        if self._is_stopping or now < max(backlog.due_at(plan.size, wait), self._pause.until, self._suspects.start_at):
             return 0
         if backlog.halves:
             return min(self._free_slots(), 1)
@@ -196,9 +197,11 @@ class Consumer:
         self._leases.add(lease)
         self._holds_jobs |= lease.holds_jobs(now)
         self._pace.ordered = lease.ordered
-        for lane in lease.split(deliveries):
-            if self._is_stopping or self._postponements.covers(lane, now):
-                self._acks.add(lane, lane.deliveries[0], NOT_STARTED, now)
+        lanes = lease.split(deliveries)
+        is_admitted = self._suspects.admit(lease, deliveries, now)
+        for lane in lanes:
+            if self._is_stopping or not is_admitted or self._postponements.covers(lane, now):
+                self._acks.add(lane, lane.deliveries[0], NOT_STARTED if is_admitted else WAITS_ITS_TURN, now)
                 lease.users -= 1
             else:
                 self._backlog.add(lane)
