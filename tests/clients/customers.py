@@ -41,12 +41,11 @@ def postponed_partition(case: Case, calls: int = 1, **options: object) -> None:
     case.wait_for("end", case.pushed)
     started = case.events("start", "partition").count(CUSTOMER)
     expect(f"at most {calls} of {started} calls", started <= calls, True)
-    expect("pauses", [exchange.body for exchange in gateway.seen(PAUSES)], [] if case.ordered else [{"delayMs": 600_000}])
+    expect("pauses", [exchange.body for exchange in gateway.seen(PAUSES)], [{"delayMs": 600_000}])
 
     case.open_gate()
     where = f"/consumer-groups/g/queues/{case.path}"
     case.request("POST", f"{where}/partitions/{quote(CUSTOMER, safe='')}/resume")
-    case.request("POST", f"{where}/jobs/retry", {"all": True})
     case.wait_for("end", names)
     expect("calls", case.events("start", "partition").count(CUSTOMER), started + 8)
 
@@ -91,7 +90,8 @@ def many_postponed(case: Case) -> None:
     # Later requests can be repetitions after a timeout.
     concurrent = sum(pause.began < pauses[0].began + 2 for pause in pauses)
     expect(f"2 to 8 concurrent pauses, with {concurrent}", 2 <= concurrent <= 8, True)
-    wait_until("the postponed jobs", lambda: retrying(case) == len(names))
+    wait_until("the postponed jobs", lambda: case.depth("pending") == len(names) and case.depth("processing") == 0)
+    expect("a pause for each partition", len(gateway.seen(PAUSES)) >= len(names), True)
     expect("runs", sorted(case.events("start")), sorted([*names, *case.pushed]))
 
 
@@ -110,6 +110,8 @@ def failed_pause(case: Case) -> None:
     wait_until("four postponed jobs", lambda: retrying(case) == 4)
     case.stop(worker)
     expect("runs", sorted(case.events("start")), names)
+    acks = [one for request in gateway.seen("ack") for one in request.body["acknowledgments"]]
+    expect("delays", {one["delayMs"] for one in acks if one.get("started")}, {600_000})
     expect("warnings", case.output("err").count("could not pause"), 1)
 
 

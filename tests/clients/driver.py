@@ -99,6 +99,15 @@ async def fail_in_subtask():
         group.create_task(fail())
 
 
+def error_from(spec):
+    """A list is a group of errors, and a number the delay of a `RetryLater`."""
+    if isinstance(spec, list):
+        return ExceptionGroup("subtasks", [error_from(member) for member in spec])
+    if spec in ("dead", "error"):
+        return DeadLetter("hopeless") if spec == "dead" else ValueError("broken")
+    return RetryLater(600, whole_partition=True) if spec == "whole" else RetryLater(float(spec))
+
+
 async def handle(job):
     gate, fail, act, sql = map(job.data.get, ("gate", "fail", "act", "sql"))
     first = job.id not in seen
@@ -112,6 +121,8 @@ async def handle(job):
         await result((time if blocking else asyncio).sleep(seconds))
     if "throttledUntil" in job.data and not os.path.exists(job.data["throttledUntil"]):
         raise RetryLater(600, whole_partition=True)
+    if job.attempt <= len(job.data.get("throws", ())):
+        raise error_from(job.data["throws"][job.attempt - 1])
     if act == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
     if act == "later" and first:
@@ -141,8 +152,8 @@ async def handle_batch(jobs):
     for job in jobs:
         try:
             await handle(job)
-        except RetryLater as later:
-            job.fail(later)
+        except (RetryLater, ExceptionGroup) as error:
+            job.fail(error)
 
 
 async def push_follow_ups():
@@ -185,6 +196,9 @@ async def main(stop=None):
             options |= {"size": order["size"], "wait": order.get("wait", 0)} if order.get("size") else {}
             handler = (lambda job: finish(run(job))) if blocking else run
             await result(work(handler, group="g", until_empty=order.get("untilEmpty", False), stop=stop, **options))
+        elif order["command"] == "work_on_two":
+            handler = (lambda job: finish(handle(job))) if blocking else handle
+            await result(regent.work(*(one.worker(handler, group="g", lease_seconds=order["lease"]) for one in (queue, next_queue))))
         elif order["command"] == "status":
             for id, partition in order["jobs"]:
                 emit("status", found=summary(await result(queue.status(id, partition=partition))))

@@ -11,6 +11,7 @@ interface Task {
   fail?: string;
   act?: "crash" | "later" | "dead" | "forward" | "relay" | "subtask";
   sql?: string;
+  throws?: unknown[];
 }
 
 const order = JSON.parse(readFileSync(0, "utf8"));
@@ -36,6 +37,13 @@ async function transaction(driver: string, body: (connection: Connection) => Pro
   }
 }
 
+/** A list is a group of errors, and a number the delay of a `RetryLater` in seconds. */
+function errorFrom(spec: unknown): Error {
+  if (Array.isArray(spec)) return new AggregateError(spec.map(errorFrom));
+  if (spec === "dead" || spec === "error") return spec === "dead" ? new DeadLetter("hopeless") : new Error("broken");
+  return spec === "whole" ? new RetryLater(600_000, { wholePartition: true }) : new RetryLater(1000 * Number(spec));
+}
+
 async function handle(job: Job<Task>) {
   const { gate, seconds, throttledUntil, fail, act, sql } = job.data;
   const first = !seen.has(job.id);
@@ -49,6 +57,7 @@ async function handle(job: Job<Task>) {
   }
   if (seconds) await sleep(seconds * 1000);
   if (throttledUntil && !existsSync(throttledUntil)) throw new RetryLater(600_000, { wholePartition: true });
+  if (job.attempt <= (job.data.throws?.length ?? 0)) throw errorFrom(job.data.throws?.[job.attempt - 1]);
   if (act === "crash") process.kill(process.pid, "SIGKILL");
   if (act === "later" && first) throw new RetryLater(100);
   if (act === "subtask") await Promise.all([Promise.reject(new Error("subtask"))]);
@@ -94,6 +103,9 @@ try {
     const options = { group: "g", concurrency, leaseSeconds, shutdownSeconds, untilEmpty };
     if (order.size) await source.workBatch(handleBatch, { ...options, size: order.size, waitMs: (order.wait ?? 0) * 1000 });
     else await source.work(handle, options);
+  } else if (order.command === "work_on_two") {
+    const queues = [queue, regent.queue<Task>(`${order.queue}.next`)];
+    await regent.work(queues.map((one) => one.worker(handle, { group: "g", leaseSeconds: order.lease })));
   } else if (order.command === "status") {
     for (const [id, partition] of order.jobs) {
       const status = await queue.status(id, { partition: partition ?? undefined });
