@@ -396,6 +396,10 @@ fn render_details(out: &mut Vec<u8>, part: &Delivered, offset: Offset) {
     json::integer_after(out, b",\"offset\":", offset.0);
     json::integer_after(out, b",\"attempt\":", i64::from(part.attempt_at(offset)));
     json::integer_after(out, b",\"failures\":", i64::from(part.failures_at(offset)));
+    if part.attempt_at(offset) > 1 {
+        out.extend_from_slice(b",\"suspect\":");
+        out.extend_from_slice(if part.span.claimed.is_suspect { b"true" } else { b"false" });
+    }
     if part.span.conflating {
         json::integer_after(out, b",\"skipped\":", offset.0 - part.span.claimed.first.0);
     }

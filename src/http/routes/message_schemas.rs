@@ -104,6 +104,7 @@ const MESSAGE: Schema = component(
             INTEGER,
             "With `details`: the `failed` acks that count against this message's `retryLimit`",
         ),
+        optional("suspect", BOOLEAN, "With `details`, after the first attempt: whether it must be delivered alone"),
         optional(
             "skipped",
             INTEGER,
