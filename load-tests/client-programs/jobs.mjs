@@ -1,5 +1,4 @@
 // One run of load-tests/clients in Node.js. Arguments: the system and the number of jobs.
-import { Agent } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { createPostgresBackend, Queue, runMigrations, Worker } from "bullmq";
 import { Logger, makeWorkerUtils, run } from "graphile-worker";
@@ -29,10 +28,10 @@ async function bullmq(connection, concurrency, backend) {
 const bullmqOnRedis = () => bullmq({ host: "127.0.0.1", port: Number(process.env.REDIS_PORT) }, 200);
 
 const systems = {
-  "regent-node-agent": () => systems["regent-node"](new Agent({ keepAlive: true })),
+  "regent-node-fetch": () => systems["regent-node"]({ fetch }),
 
-  async "regent-node"(agent) {
-    const regent = new Regent({ agent });
+  async "regent-node"(options) {
+    const regent = new Regent(options);
     const queue = regent.queue(crypto.randomUUID());
     await queue.declare({ ordered: false });
     return {

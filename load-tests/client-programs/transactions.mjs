@@ -1,6 +1,5 @@
 // One run of `load-tests/clients --in-transactions` in Node.js. Arguments: the system, the jobs per second or 0 for full load, and the
 // seconds of each phase. It prints a line after each phase, and then runs until it is killed.
-import { Agent } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Logger, run } from "graphile-worker";
 import pg from "pg";
@@ -22,10 +21,10 @@ async function handle({ at }) {
 
 // Each starts its worker, with the settings of jobs.mjs.
 const systems = {
-  "regent-node-agent": () => systems["regent-node"](new Agent({ keepAlive: true })),
+  "regent-node-fetch": () => systems["regent-node"]({ fetch }),
 
-  async "regent-node"(agent) {
-    const regent = new Regent({ agent });
+  async "regent-node"(options) {
+    const regent = new Regent(options);
     const queue = regent.queue(crypto.randomUUID());
     await queue.declare({ ordered: false });
     void queue.work((job) => handle(job.data), { concurrency: 24 });

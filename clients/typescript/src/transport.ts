@@ -1,4 +1,4 @@
-// Makes single HTTP requests, with `fetch` or with `node:http`.
+// Makes single HTTP requests, with `node:http` or with the application's `fetch`.
 import http from "node:http";
 import https from "node:https";
 import { isIP } from "node:net";
@@ -9,11 +9,19 @@ interface Agent {
   maxSockets: number;
 }
 
+/** The part of `fetch` that the client uses, which both the global function and that of undici provide. */
+type Fetch = (
+  url: string,
+  init: Request & { signal: AbortSignal; redirect: "manual"; cache: "no-store" },
+) => Promise<{ status: number; headers: { get(name: string): string | null }; text(): Promise<string> }>;
+
 export interface TransportOptions {
   /** The certificate authorities to trust instead of the public ones, in PEM format. */
   ca?: string | Uint8Array;
-  /** Sends requests with this agent of `node:http` or `node:https`, which takes less CPU time than `fetch`. Give it `keepAlive: true`. */
+  /** Replaces the global agent of `node:http` or `node:https`. Give it `keepAlive: true`. */
   agent?: Agent;
+  /** Sends requests with this function instead of `node:http`, for a dispatcher or a mock. */
+  fetch?: Fetch;
 }
 
 interface Request {
@@ -34,49 +42,73 @@ export type Transport = (url: string, request: Request, attempt: Attempt) => Pro
 
 /** `fetch` drops or refuses these. */
 const NODE_HEADERS = ["host", "keep-alive"];
+/** The global agent closes an idle connection after the same time. */
+const IDLE_MS = 5000;
 
-/** `fetch` is the default, because it follows the application's proxy, tracing and mocks. */
-export function transportFor({ protocol, hostname }: URL, { ca, agent: given }: TransportOptions): Transport {
+/** `fetch` is not the default, because it never gives up an HTTP/2 connection that has died, and because frameworks cache it. */
+export function transportFor({ protocol, hostname }: URL, { ca, agent: given, fetch }: TransportOptions): Transport {
+  if (fetch != null) {
+    if (typeof fetch !== "function") throw new TypeError("fetch must be a function, such as globalThis.fetch");
+    if (ca || given) throw new TypeError(`${ca ? "ca" : "agent"} has no effect with fetch; remove one, or configure fetch's dispatcher`);
+    return fetchTransport(fetch);
+  }
   const agent = (given ?? undefined) as http.Agent | undefined;
   const authorities = ca ? Buffer.from(ca) : undefined;
   if (authorities?.includes("-----BEGIN ") === false) throw new TypeError("ca must be the content of a PEM file, not its path");
   if (agent && typeof field(agent, "addRequest") !== "function") {
-    throw new TypeError("agent must be an Agent of node:http or node:https; for one of undici, call setGlobalDispatcher instead");
+    throw new TypeError("agent must be an Agent of node:http or node:https; for one of undici, use the option fetch instead");
   }
-  const isSecure = protocol === "https:";
   // Node.js would otherwise check the certificate against a `host` header.
   const servername = isIP(hostname.replace(/^\[|\]$/g, "")) ? "" : hostname;
-  const withNode = isSecure ? nodeTransport(https, { agent, ca: authorities, servername }) : nodeTransport(http, { agent });
-  let avoidsFetch = Boolean(agent || (isSecure && ca));
+  return protocol === "https:" ? nodeTransport(https, { agent, ca: authorities, servername }) : nodeTransport(http, { agent });
+}
+
+function fetchTransport(fetch: Fetch): Transport {
+  async function exchange(url: string, request: Request, signal: AbortSignal): Promise<Reply> {
+    const response = await fetch(url, { ...request, signal, redirect: "manual", cache: "no-store" });
+    const { status, headers } = response;
+    return { status, contentType: headers.get("content-type"), retryAfter: headers.get("retry-after"), text: await response.text() };
+  }
+
   return (url, request, attempt) => {
-    const { method, headers, body } = request;
-    if (avoidsFetch || NODE_HEADERS.some((name) => name in headers) || (method === "GET" && body)) return withNode(url, request, attempt);
-    return withFetch(url, request, attempt).catch((error: unknown) => {
-      // `fetch` refuses the ports of some other protocols, such as 6000, before it sends anything.
-      if (field(field(error, "cause"), "message") !== "bad port") throw error;
-      avoidsFetch = true;
-      return withNode(url, request, attempt);
+    const header = NODE_HEADERS.find((name) => name in request.headers);
+    if (header) throw new TypeError(`fetch cannot send the header ${header}; remove that header, or the option fetch`);
+    if (request.method === "GET" && request.body) throw new TypeError("fetch cannot send a body with GET");
+    // `fetch` asks for the encodings that it can decode, and would return any other one as it is.
+    if (request.headers["accept-encoding"] !== "identity") delete request.headers["accept-encoding"];
+    const controller = new AbortController();
+    return new Promise((resolve, reject) => {
+      attempt.onAbort = (reason) => {
+        // A wrapper of `fetch` may drop the signal.
+        reject(reason);
+        controller.abort(reason);
+      };
+      exchange(url, request, controller.signal).then(resolve, reject);
     });
   };
 }
 
-const withFetch: Transport = async (url, request, attempt) => {
-  const controller = new AbortController();
-  attempt.onAbort = (reason) => controller.abort(reason);
-  // `fetch` asks for the encodings that it can decode, and would return any other one as it is.
-  if (request.headers["accept-encoding"] !== "identity") delete request.headers["accept-encoding"];
-  const response = await fetch(url, { ...request, signal: controller.signal, redirect: "manual" });
-  const { status, headers } = response;
-  return { status, contentType: headers.get("content-type"), retryAfter: headers.get("retry-after"), text: await response.text() };
-};
+type NodeModule = Pick<typeof http, "request" | "globalAgent" | "Agent">;
 
-function nodeTransport(module: Pick<typeof https, "request">, options: https.RequestOptions): Transport {
+const unlimitedAgents = new WeakMap<http.Agent, http.Agent>();
+
+/** The global agent has the process's proxy settings. If it limits its sockets, long polls could block renewals, so a copy replaces it. */
+function defaultAgent({ globalAgent, Agent }: NodeModule): http.Agent | undefined {
+  if (!Number.isFinite(globalAgent.maxSockets) && !Number.isFinite(globalAgent.maxTotalSockets)) return undefined;
+  if (!unlimitedAgents.has(globalAgent)) {
+    const options = field(globalAgent, "options") as http.AgentOptions | undefined;
+    unlimitedAgents.set(globalAgent, new Agent({ timeout: IDLE_MS, ...options, maxSockets: Infinity, maxTotalSockets: Infinity }));
+  }
+  return unlimitedAgents.get(globalAgent);
+}
+
+function nodeTransport(module: NodeModule, options: https.RequestOptions): Transport {
   return (url, { method, headers: given, body = "" }, attempt) => {
     const content = Buffer.from(body);
-    // `fetch` sends a user agent too, and some firewalls refuse a request without one.
+    // Some firewalls refuse a request without a user agent.
     const headers: http.OutgoingHttpHeaders = { "user-agent": "node", ...given, "accept-encoding": "identity" };
     if (content.length > 0) headers["content-length"] = content.length;
-    const request = module.request(url, { ...options, method, headers });
+    const request = module.request(url, { ...options, agent: options.agent ?? defaultAgent(module), method, headers });
     return new Promise((resolve, reject) => {
       attempt.onAbort = (reason) => {
         // A request that waits for one of its agent's sockets reports no error until it has one.
@@ -87,7 +119,11 @@ function nodeTransport(module: Pick<typeof https, "request">, options: https.Req
         const { statusCode: status = 0, headers: { "content-type": contentType, "retry-after": retryAfter } } = response;
         const parts: Buffer[] = [];
         response.on("data", (part: Buffer) => parts.push(part)).on("error", reject);
-        response.on("end", () => resolve({ status, contentType, retryAfter, text: Buffer.concat(parts).toString() }));
+        response.on("end", () => {
+          resolve({ status, contentType, retryAfter, text: Buffer.concat(parts).toString() });
+          // A server that has refused a large body may never read the rest, and the socket would keep the process alive.
+          if (status >= 300 && !request.writableFinished) request.destroy();
+        });
       });
       request.on("error", reject).end(content);
     });
