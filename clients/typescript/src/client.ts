@@ -29,6 +29,7 @@ const CLIENT_OPTIONS = [
   "timeoutMs",
   "ca",
   "agent",
+  "fetch",
   "logger",
   "messageHeaders",
   "requireTransaction",
