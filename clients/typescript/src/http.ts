@@ -39,6 +39,8 @@ class TokenError extends UnavailableError {}
 
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
+/** A renewal or an ack waits at most this long for its next attempt, whatever `Retry-After` says. */
+const LEASED_DELAY_MAX_MS = 5000;
 
 /** Sends requests, with retries and failover. */
 export class Http {
@@ -89,7 +91,10 @@ export class Http {
         if (!(error instanceof UnavailableError)) throw error;
         const changedNothing = error.status === 429 || error instanceof TokenError;
         if (!changedNothing) this.#current[purpose] = (index + 1) % this.#brokers.length;
-        const delay = error.retryAfterMs + Math.min(BACKOFF_MIN_MS * 2 ** failures, BACKOFF_MAX_MS) * (0.5 + Math.random() / 2);
+        const jitter = 0.5 + Math.random() / 2;
+        let delay = error.retryAfterMs + Math.min(BACKOFF_MIN_MS * 2 ** failures, BACKOFF_MAX_MS) * jitter;
+        // Apart from its pops, a worker's requests concern jobs that it holds, and that would run again if it waited too long.
+        if (purpose === "work" && method !== "GET") delay = Math.min(delay, leasedDelayMax(deadline - clock.now()) * jitter);
         if (!(idempotent || changedNothing) || clock.now() + delay > deadline) throw error;
         if (failures % 30 === 0) this.log.warn(`${error.message}; retrying`);
         await sleep(delay, undefined, { signal });
@@ -136,6 +141,11 @@ export class Http {
       throw new TokenError(`the token function failed: ${errorText(cause)}`, undefined, 0, { cause });
     }
   }
+}
+
+/** Leaves time for several more attempts. */
+function leasedDelayMax(leftMs: number): number {
+  return Math.max(Math.min(leftMs / 3, LEASED_DELAY_MAX_MS), BACKOFF_MIN_MS);
 }
 
 /** Accepts what `fetch` accepts. An invalid header throws here, because an error of the transport would be retried. */

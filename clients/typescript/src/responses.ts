@@ -16,8 +16,10 @@ export interface Expectation {
   accepts?: (body: unknown) => boolean;
 }
 
-/** A maintenance page may ask for an hour, in which a worker would lose its leases. */
+/** A maintenance page may announce hours, and be gone much sooner. */
 const PROXY_RETRY_AFTER_MAX_MS = 5000;
+/** A gateway's JSON can look like the broker's. */
+const WORKER_RETRY_AFTER_MAX_MS = 60_000;
 
 export function hasField(name: string): (body: unknown) => boolean {
   return (body) => field(body, name) !== undefined;
@@ -40,8 +42,9 @@ export function readResponse(request: string, reply: Reply, { purpose, accepts }
   const passes = status < 300 || status >= 500 || status === 408 || status === 429 || (status === 404 && accepts && !fromBroker);
   // After a tenant's move, 421 lasts until the router has caught up.
   if (passes || (purpose === "work" && (status === 421 || !fromBroker))) {
-    const limit = purpose === "work" && !fromBroker ? PROXY_RETRY_AFTER_MAX_MS : Infinity;
-    throw new UnavailableError(message, status, Math.min(1000 * (Number(reply.retryAfter) || 0), limit));
+    const workerLimit = fromBroker ? WORKER_RETRY_AFTER_MAX_MS : PROXY_RETRY_AFTER_MAX_MS;
+    const askedMs = 1000 * Math.max(Number(reply.retryAfter) || 0, 0);
+    throw new UnavailableError(message, status, purpose === "work" ? Math.min(askedMs, workerLimit) : askedMs);
   }
   if (status === 403) throw new AuthError(message, status);
   throw new RequestError(message, status);

@@ -23,6 +23,8 @@ from ._message import T
 BACKOFF_MIN, BACKOFF_MAX = 0.1, 2.0
 # A maintenance page may announce hours, and be gone much sooner.
 WORKER_DELAY_MAX = 60
+# A renewal or an ack waits at most this long for its next attempt, whatever `Retry-After` says.
+LEASED_DELAY_MAX = 5
 # Neither sockets nor aiohttp accept an infinite timeout.
 ATTEMPT_MAX = 24 * 3600
 
@@ -150,6 +152,9 @@ class Api:
                     refused_at = math.inf
                     self._current[purpose] = (index + 1) % len(self._brokers)
                 delay += min(error.retry_after, WORKER_DELAY_MAX) if purpose == "work" else error.retry_after
+                # Apart from its pops, a worker's requests concern jobs that it holds, and that would run again if it waited too long.
+                if purpose == "work" and method != "GET":
+                    delay = min(delay, _leased_delay_max(deadline - monotonic()) * random.uniform(0.5, 1))
                 if not (idempotent or changed_nothing) or monotonic() + delay > deadline:
                     raise
                 if failures % 30 == 0:
@@ -174,6 +179,11 @@ class Api:
                 raise ValueError("the token contains a control character")
             headers["Authorization"] = authorization
         return headers
+
+
+def _leased_delay_max(seconds_left: float) -> float:
+    """Leaves time for several more attempts."""
+    return max(min(seconds_left / 3, LEASED_DELAY_MAX), BACKOFF_MIN)
 
 
 def _interpret(request: Request, response: Response | Exception | None, read: Callable[[Response], Any], purpose: Purpose) -> Any:
