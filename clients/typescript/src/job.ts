@@ -230,7 +230,8 @@ export class RunningJob implements BatchJob {
     this.#beginOwnAck("tried");
     type Result = { success: boolean; error: string; reason: string };
     await this.#inTurn(async () => {
-      const result = await this.#worker.http.send<Result>("POST", "/api/v1/transaction", body, { accepts: hasField("success") });
+      const options = { purpose: "work", accepts: hasField("success") } as const;
+      const result = await this.#worker.http.send<Result>("POST", "/api/v1/transaction", body, options);
       if (!result.success) throw new TransactionError(result.error, result.reason);
       this.#transaction = undefined;
     });
