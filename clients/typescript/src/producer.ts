@@ -22,7 +22,7 @@ export class Producer {
   readonly #requests: SharedRequests<Call, Row[]>;
 
   constructor(private readonly http: Http) {
-    this.#requests = new SharedRequests(http.timeoutMs, { send: (calls) => this.#send(calls), refusals: [400, 413] });
+    this.#requests = new SharedRequests({ send: (calls) => this.#send(calls), refusals: [400, 413] });
   }
 
   async push(queue: string, messages: Message[]): Promise<PushResult[]> {

@@ -1,5 +1,4 @@
 import { jsonArray } from "./batcher.js";
-import { clock } from "./clock.js";
 import { UnavailableError } from "./errors.js";
 import type { Http } from "./http.js";
 import { encode } from "./json.js";
@@ -42,18 +41,23 @@ export class Timers {
   constructor(private readonly http: Http) {
     // The broker refuses a date that is too far ahead with 403.
     const refusals = [400, 403, 413];
-    this.#requests = new SharedRequests(http.timeoutMs, { send: (changes) => this.#send(changes), refusals, itemsMax: OPERATIONS_MAX });
+    this.#requests = new SharedRequests({ send: (changes) => this.#send(changes), refusals, itemsMax: OPERATIONS_MAX });
   }
 
   async change(operation: TimerOperation): Promise<void> {
     const name = `${operation.queue}\0${operation.timerKey}`;
     const json = JSON.stringify(operation);
-    const deadline = clock.now() + this.http.timeoutMs;
     const send = async (earlierError?: unknown) => {
-      // Without this, calls would pile up for as long as an outage lasts.
-      if (earlierError instanceof UnavailableError && clock.now() > deadline) throw earlierError;
-      // Cancellations have their own requests, because they are allowed while scheduling is paused or over its quota.
-      await this.#requests.add(`${operation.op} ${operation.queue}`, { json });
+      // The repetition of the earlier change would otherwise undo this one.
+      if (earlierError instanceof UnavailableError) throw earlierError;
+      try {
+        // Cancellations have their own requests, because they are allowed while scheduling is paused or over its quota.
+        await this.#requests.add(`${operation.op} ${operation.queue}`, { json });
+      } catch (error) {
+        // All changes that wait now will fail, and a repetition must not join them.
+        if (error instanceof UnavailableError) this.#latest.delete(name);
+        throw error;
+      }
     };
     const sent = this.#latest.get(name)?.then(send, send) ?? send();
     this.#latest.set(name, sent);

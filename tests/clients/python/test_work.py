@@ -13,7 +13,7 @@ from regent_client._api import Api, Response, read_any
 from regent_client._codec import Codec
 from regent_client._job import BaseJob
 from regent_client._json import BATCH_BYTES
-from regent_client._pushes import Push, next_batch, remove_finished, send_batch
+from regent_client._pushes import KeyOrder, Push, Timers, next_batch, remove_finished, send_batch
 from regent_client._work.consumer import Consumer
 from regent_client._work.lease import Lease
 from regent_client._work.options import Plan, Source
@@ -299,10 +299,10 @@ class Tokens(unittest.TestCase):
 class Pushes(unittest.TestCase):
     def test_a_request_is_bounded_but_never_empty(self):
         for size, count in ((1, 5), (BATCH_BYTES // 3, 2), (2 * BATCH_BYTES, 1)):
-            self.assertEqual(len(next_batch(deque([Push([Message("q", "x" * size)], 1)] * 5))), count)
+            self.assertEqual(len(next_batch(deque([Push([Message("q", "x" * size)])] * 5))), count)
 
     def test_a_refused_message_fails_only_its_own_call(self):
-        valid, invalid = batch = [Push([Message("q", data)], 1) for data in ("fine", "refuse me")]
+        valid, invalid = batch = [Push([Message("q", data)]) for data in ("fine", "refuse me")]
         steps, response = send_batch(Api("http://127.0.0.1"), batch), None
         with contextlib.suppress(StopIteration):
             while request := steps.send(response):
@@ -320,8 +320,27 @@ class Pushes(unittest.TestCase):
         seen = [(push.queue, push.data, push.headers, push.wait_for_earlier) for push in pushes]
         self.assertEqual(seen, [("mail.bulk", 2, {"k": "v"}, False), ("mail.bulk", 2, {"k": "v"}, True)])
 
-    def test_an_outage_also_fails_the_overdue_calls(self):
-        sent, overdue, fresh = line = deque(Push([Message("q", 1)], seconds) for seconds in (0, 0, 3600))
-        sent.outcome = UnavailableError("down")
-        self.assertEqual((remove_finished(line, overdue.deadline + 1), list(line)), ([sent, overdue], [fresh]))
-        self.assertRaises(UnavailableError, overdue.results)
+    def test_an_outage_fails_the_waiting_calls_and_a_refusal_does_not(self):
+        for error, count in ((UnavailableError("down"), 3), (RequestError("invalid"), 1)):
+            line = deque(Push([Message("q", 1)]) for _ in range(3))
+            line[0].outcome = error
+            self.assertEqual([call.outcome for call in remove_finished(line)], [error] * count)
+
+    def test_an_outage_during_the_search_for_a_refused_message_fails_the_rest(self):
+        batch = [Push([Message("q", data)]) for data in range(2)]
+        steps = send_batch(Api("http://127.0.0.1"), batch)
+        next(steps)
+        steps.send(Response(413, "", "", ""))
+        self.assertRaises(StopIteration, steps.send, Response(503, "", "3600", ""))
+        self.assertRaises(UnavailableError, batch[1].results)
+
+    def test_a_change_that_gives_up_fails_the_later_changes_of_its_key_but_not_its_repetition(self):
+        order, error = KeyOrder(), UnavailableError("down")
+        first, second, third, repetition = (Timers([{"queue": "q", "timerKey": "k"}]) for _ in range(4))
+        for call in (first, second, third):
+            order.enter(call)
+        first.outcome = error
+        order.leave(first)
+        order.enter(repetition)
+        self.assertEqual([order.leave(second), order.leave(third)], [[third], [repetition]])
+        self.assertEqual([call.outcome for call in (second, third, repetition)], [error, error, None])

@@ -6,11 +6,10 @@ So have cancellations, which the broker accepts while scheduling is paused or ov
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import count, islice
 from typing import Any
 
 from ._api import Api, Steps, read_object, read_rows
-from ._clock import monotonic
 from ._errors import PushError, RequestError, UnavailableError
 from ._json import Json, encode, fitting
 from ._message import Message, PushResult
@@ -21,11 +20,12 @@ TIMERS_PER_REQUEST = 100
 class Call:
     """What one caller has to send, in a single request."""
 
-    def __init__(self, entries: list[Json], seconds: float) -> None:
+    def __init__(self, entries: list[Json]) -> None:
         self.json, self.count = encode(entries)[1:-1], len(entries)
         # The queue and the key of each timer that the call changes.
         self.names: set[tuple[str, str]] = set()
-        self.deadline = monotonic() + seconds
+        # The call's position among the changes of timers, and the position up to which an outage fails the changes behind it.
+        self.position = self.fails_until = 0
         self.outcome: list[Json] | Exception | None = None if entries else []
 
     def rows(self) -> list[Json]:
@@ -35,8 +35,8 @@ class Call:
 
 
 class Timers(Call):
-    def __init__(self, operations: list[Json], seconds: float) -> None:
-        super().__init__(operations, seconds)
+    def __init__(self, operations: list[Json]) -> None:
+        super().__init__(operations)
         self.operations = operations
         self.names = {(operation["queue"], operation["timerKey"]) for operation in operations}
 
@@ -50,15 +50,17 @@ class KeyOrder:
 
     def __init__(self) -> None:
         self.calls: dict[tuple[str, str], deque[Call]] = {}
+        self._positions = count(1)
 
     def enter(self, call: Call) -> bool:
         """Returns whether the call may join its line now."""
+        call.position = next(self._positions)
         for name in call.names:
             self.calls.setdefault(name, deque()).append(call)
         return self._is_first(call)
 
-    def leave(self, call: Call, now: float) -> list[Call]:
-        """Returns the calls that no longer wait. After a failed request, the overdue ones have failed too."""
+    def leave(self, call: Call) -> list[Call]:
+        """Returns the calls that no longer wait. If the call gave up in an outage, those that were waiting then have failed too."""
         following: dict[Call, None] = {}
         for name in call.names:
             if call not in (calls := self.calls.get(name, deque())):
@@ -69,11 +71,13 @@ class KeyOrder:
                 del self.calls[name]
             elif was_first:
                 following[calls[0]] = None
-        released = list(filter(self._is_first, following))
-        for later in released:
-            if isinstance(call.outcome, UnavailableError) and later.deadline < now:
-                later.outcome = call.outcome
-        return released
+        if isinstance(call.outcome, UnavailableError):
+            # A repetition can arrive while the failure still passes from thread to thread, and must be sent.
+            fails_until = call.fails_until or next(self._positions)
+            for later in following:
+                if later.position < fails_until:
+                    later.outcome, later.fails_until = call.outcome, max(later.fails_until, fails_until)
+        return list(filter(self._is_first, following))
 
     def _is_first(self, call: Call) -> bool:
         return all(self.calls[name][0] is call for name in call.names)
@@ -82,8 +86,8 @@ class KeyOrder:
 class Push(Call):
     """The messages without a key of one `push` or `push_many`."""
 
-    def __init__(self, messages: Sequence[Message[Any]], seconds: float) -> None:
-        super().__init__([message.item for message in messages if "timerKey" not in message.item], seconds)
+    def __init__(self, messages: Sequence[Message[Any]]) -> None:
+        super().__init__([message.item for message in messages if "timerKey" not in message.item])
         self._messages = messages
 
     def results(self) -> list[PushResult]:
@@ -97,10 +101,10 @@ class Push(Call):
         return results
 
 
-def in_requests(operations: list[Json], seconds: float) -> Iterator[Timers]:
+def in_requests(operations: list[Json]) -> Iterator[Timers]:
     for start in range(0, len(operations), TIMERS_PER_REQUEST):
         kind = Cancellations if operations[start]["op"] == "cancel" else Timers
-        yield kind(operations[start : start + TIMERS_PER_REQUEST], seconds)
+        yield kind(operations[start : start + TIMERS_PER_REQUEST])
 
 
 def next_batch(waiting: deque[Call]) -> list[Call]:
@@ -112,12 +116,12 @@ def next_batch(waiting: deque[Call]) -> list[Call]:
     return batch
 
 
-def remove_finished(waiting: deque[Call], now: float) -> list[Call]:
-    """After a failed request, it also fails the overdue calls, which would otherwise pile up for as long as an outage lasts."""
+def remove_finished(waiting: deque[Call]) -> list[Call]:
+    """If a call gave up in an outage, it also fails the later ones, because the call's repetition would be stored after them."""
     finished: list[Call] = []
     while waiting:
         if waiting[0].outcome is None:
-            if not (finished and isinstance(finished[-1].outcome, UnavailableError) and waiting[0].deadline < now):
+            if not (finished and isinstance(finished[-1].outcome, UnavailableError)):
                 break
             waiting[0].outcome = finished[-1].outcome
         finished.append(waiting.popleft())
@@ -135,8 +139,13 @@ def send_batch(api: Api, batch: list[Call]) -> Steps[None]:
         # A single timer can also cause a 403, for example by being too far ahead.
         if len(batch) > 1 and isinstance(error, RequestError) and (error.status in (400, 413) or (operations and error.status == 403)):
             # Nothing was stored. Halving finds the calls that caused the error, so that only those fail.
-            yield from send_batch(api, batch[: len(batch) // 2])
-            yield from send_batch(api, batch[len(batch) // 2 :])
+            first, second = batch[: len(batch) // 2], batch[len(batch) // 2 :]
+            yield from send_batch(api, first)
+            if isinstance(first[-1].outcome, UnavailableError):
+                for call in second:
+                    call.outcome = first[-1].outcome
+            else:
+                yield from send_batch(api, second)
         else:
             for call in batch:
                 call.outcome = error

@@ -157,7 +157,7 @@ class AsyncQueue(BaseQueue[T], AsyncSource[T]):
         if connection is not None:
             await client._receipts.run_async(_sql.push(prepared), connection)
             return _sql.staged(prepared)
-        push = Push(prepared, client._api.timeout)
+        push = Push(prepared)
         await self._send_timers(timers(prepared))
         if push.count:
             await client._producer.send(self.name, push)
@@ -183,7 +183,7 @@ class AsyncQueue(BaseQueue[T], AsyncSource[T]):
         await self._send_timers(self._cancel(key_of(name, "name")))
 
     async def _send_timers(self, operations: list[Json]) -> None:
-        for call in in_requests(operations, self._client._api.timeout):
+        for call in in_requests(operations):
             await self._client._producer.send(self.name, call)
             call.rows()
 

@@ -3,11 +3,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 
 from .._api import Api, Steps
-from .._clock import monotonic
 from .._errors import Cancelled
 from .._pushes import Call, KeyOrder, next_batch, remove_finished, send_batch
 
 Key = tuple[asyncio.AbstractEventLoop, str, type[Call]]
+# A new task needs a turn of the loop to reach its push, and another for each `gather` or `TaskGroup` in between.
+START_TURNS = 10
 
 
 class Producer:
@@ -31,7 +32,13 @@ class Producer:
         await finished.wait()
 
     async def flush(self) -> None:
-        while tasks := [task for (loop, *_), task in list(self._tasks.items()) if loop is asyncio.get_running_loop()]:
+        """Waits for this loop's pushes, including those whose tasks have been created but have not started."""
+        while True:
+            for _ in range(START_TURNS):
+                await asyncio.sleep(0)
+            tasks = [task for (loop, *_), task in list(self._tasks.items()) if loop is asyncio.get_running_loop()]
+            if not tasks:
+                return
             await asyncio.wait(tasks)
 
     def _join(self, key: Key, push: Call) -> None:
@@ -51,7 +58,7 @@ class Producer:
         if error := Cancelled() if task.cancelled() else task.exception():
             for push in line:
                 push.outcome = push.outcome or (error if isinstance(error, Exception) else Cancelled())
-        finished = remove_finished(line, monotonic())
+        finished = remove_finished(line)
         if line:
             self._start(key)
         else:
@@ -63,7 +70,7 @@ class Producer:
         order, waiting = self._orders.get(loop, KeyOrder()), deque(finished)
         while waiting:
             self._finished.pop(push := waiting.popleft()).set()
-            for released in order.leave(push, monotonic()):
+            for released in order.leave(push):
                 # A loop that cancels its tasks is about to close, and would not run a new one.
                 released.outcome = Cancelled() if is_cancelled else released.outcome
                 if released.outcome is None:

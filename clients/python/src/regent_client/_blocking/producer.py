@@ -2,7 +2,6 @@ import threading
 from collections import deque
 
 from .._api import Api
-from .._clock import monotonic
 from .._pushes import Call, KeyOrder, next_batch, remove_finished, send_batch
 from .transport import Transport
 
@@ -62,7 +61,7 @@ class Producer:
             if line and line[0] is push:
                 if push.outcome is None:
                     line.popleft()
-                for finished in remove_finished(line, monotonic()):
+                for finished in remove_finished(line):
                     self._turns[finished].set()
                 if line:
                     self._turns[line[0]].set()
@@ -70,6 +69,6 @@ class Producer:
                     del self._lines[key]
             elif push in line:
                 line.remove(push)
-            for released in self._order.leave(push, monotonic()):
+            for released in self._order.leave(push):
                 self._turns[released].set()
             self._turns.pop(push, None)
