@@ -154,7 +154,7 @@ class Queue(BaseQueue[T], Source[T]):
         if connection is not None:
             client._receipts.run(_sql.push(prepared), connection)
             return _sql.staged(prepared)
-        push = Push(prepared, client._api.timeout)
+        push = Push(prepared)
         self._send_timers(timers(prepared))
         if push.count:
             client._producer.send(self.name, push)
@@ -180,7 +180,7 @@ class Queue(BaseQueue[T], Source[T]):
         self._send_timers(self._cancel(key_of(name, "name")))
 
     def _send_timers(self, operations: list[Json]) -> None:
-        for call in in_requests(operations, self._client._api.timeout):
+        for call in in_requests(operations):
             self._client._producer.send(self.name, call)
             call.rows()
 
