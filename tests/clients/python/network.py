@@ -4,6 +4,7 @@ import asyncio
 import base64
 import contextlib
 import contextvars
+import functools
 import math
 import os
 import socket
@@ -15,16 +16,49 @@ import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
-from bench import PORT, TIMEOUT, admin, equal, logged, raises, trial, until
+from bench import PORT, TIMEOUT, Bench, admin, equal, logged, raises, result, trial, until
 from gateway import respond, unavailable
 from regent_client import UnavailableError
+
+
+class TlsBench(Bench):
+    """Its gateways are behind TLS."""
+
+    ssl_context = None
+
+    def connect(self, url=None, **options):
+        super().connect(url, ssl_context=self.ssl_context, **options)
+
+    def gateway(self, **options):
+        gateway = super().gateway()
+        (host, port), authority = tls_front(self, "127.0.0.1", gateway.server_port)
+        self.ssl_context = self.ssl_context or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.ssl_context.load_verify_locations(authority)
+        gateway.url = f"https://{host}:{port}"
+        self.connect(gateway.url, **options)
+        return gateway
+
+
+def also_over_tls(function):
+    @trial
+    @functools.wraps(function)
+    def both(t):
+        function(t)
+        with contextlib.closing(TlsBench(t.blocking, t.ordered)) as secure:
+            function(secure)
+
+    return both
+
+
+def busy(_forward):
+    return 503, 3600, b'{"error": "Service Unavailable"}'
 
 
 def page(status):
     return lambda _forward: (status, 0, b"<h1>Back soon</h1>")
 
 
-@trial
+@also_over_tls
 def a_worker_outlasts_the_pages_of_a_proxy(t):
     gateway = t.gateway()
     for route in ("pop", "ack"):
@@ -33,6 +67,63 @@ def a_worker_outlasts_the_pages_of_a_proxy(t):
     t.call(t.queue.push("a"))
     t.complete()
     equal(t.seen, ["a"])
+
+
+@also_over_tls
+def a_long_retry_after_on_a_renewal_and_an_ack_does_not_repeat_a_job(t):
+    async def handle(job):
+        await t.note(job)
+        while len(t.seen) == 1 and len(gateway.seen("lease")) < 2:
+            await result(t.gate.wait(0.1) if t.blocking else asyncio.sleep(0.1))
+
+    gateway = t.gateway()
+    for route in ("lease", "ack"):
+        gateway.faults[route].append(busy)
+    t.push("a")
+    t.complete(handle, lease_seconds=12, timeout_seconds=30)
+    equal(t.seen, ["a"])
+
+
+@trial
+def a_push_that_gives_up_fails_those_behind_it(t):
+    def refuse_once_both_wait(forward):
+        until(lambda: any(len(line) == 2 for line in list(t.regent._producer._lines.values())))
+        return busy(forward)
+
+    def in_threads():
+        with ThreadPoolExecutor(2) as threads:
+            first = threads.submit(t.queue.push, 1)
+            until(lambda: gateway.exchanges)
+            second = threads.submit(t.queue.push, 2)
+        return first.exception(), second.exception()
+
+    async def in_tasks():
+        first = asyncio.create_task(t.queue.push(1))
+        await asyncio.to_thread(until, lambda: gateway.exchanges)
+        return await asyncio.gather(first, t.queue.push(2), return_exceptions=True)
+
+    gateway = t.gateway()
+    gateway.faults["push"].append(refuse_once_both_wait)
+    equal([type(error) for error in (in_threads() if t.blocking else asyncio.run(in_tasks()))], [UnavailableError] * 2)
+    for data in (1, 2):
+        t.call(t.queue.push(data))
+    t.complete()
+    equal(t.seen, [1, 2])
+
+
+@trial
+def closing_waits_for_pushes_whose_tasks_have_not_started(t):
+    async def nested():
+        await asyncio.gather(t.queue.push(1), t.queue.push(2))
+
+    async def close_immediately():
+        async with t.regent:
+            task = asyncio.create_task(nested())
+        equal(t.depth(), 2)
+        await task
+
+    if not t.blocking:
+        asyncio.run(close_immediately())
 
 
 @trial
@@ -83,13 +174,13 @@ def a_client_asks_only_for_encodings_that_it_can_read(t):
     equal(b"compress" in t.seen[0], False)
 
 
-@trial
+@also_over_tls
 def a_client_may_retry_without_limit(t):
     t.gateway(timeout=math.inf).faults["push"].append(unavailable)
     equal(t.call(t.queue.push(1)).status, "queued")
 
 
-@trial
+@also_over_tls
 def failed_pops_do_not_move_pushes(t):
     first, second = t.gateway(), t.gateway()
     first.faults["pop"].append(unavailable)
@@ -100,7 +191,7 @@ def failed_pops_do_not_move_pushes(t):
     equal((len(first.seen("pop")), len(first.seen("push"))), (1, 1))
 
 
-@trial
+@also_over_tls
 def a_password_is_sent_and_never_shown(t):
     gateway = t.gateway()
     gateway.faults["push"] += [page(502)] * 99
@@ -141,13 +232,13 @@ def relay(t, host, greet):
     return server.server_address
 
 
-def tls_front(t, host):
+def tls_front(t, host, port=PORT):
     folder = t.cleanup.enter_context(tempfile.TemporaryDirectory())
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out ca -subj /CN=test -addext"
+    command = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out ca -subj /CN={port} -addext"
     subprocess.run([*command.split(), f"subjectAltName=IP:{host}"], cwd=folder, check=True, capture_output=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(f"{folder}/ca", f"{folder}/key")
-    return relay(t, host, lambda client: (context.wrap_socket(client, server_side=True), ("127.0.0.1", PORT), b"")), f"{folder}/ca"
+    return relay(t, host, lambda client: (context.wrap_socket(client, server_side=True), ("127.0.0.1", port), b"")), f"{folder}/ca"
 
 
 @trial

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { Agent } from "node:https";
 import { describe } from "node:test";
+import { setDefaultCACertificates } from "node:tls";
 import { inspect } from "node:util";
 import { never, onBothKinds, scenario } from "./scenario.mjs";
 
@@ -16,9 +17,26 @@ const PAGES = [
   [403, "<h1>Closed for maintenance</h1>"],
 ];
 
+const BUSY = [503, '{"error": "Service Unavailable"}', "application/json", { "retry-after": "3600" }];
+const TRUSTED = selfSigned("trusted");
+setDefaultCACertificates([TRUSTED.cert]);
+
+function selfSigned(name) {
+  const command = `req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=${name} -addext subjectAltName=IP:127.0.0.1`;
+  const key = execFileSync("openssl", command.split(" "), { encoding: "utf8", stdio: "pipe" });
+  return { key, cert: key.slice(key.indexOf("-----BEGIN CERTIFICATE")) };
+}
+
+function alsoOverTls(name, body) {
+  scenario(name, body);
+  scenario(`${name} (TLS)`, (s) => body(Object.assign(s, { tls: TRUSTED })));
+}
+
+const outcomes = async (calls) => (await Promise.allSettled(calls)).map(({ reason }) => reason?.name ?? "done");
+
 describe("the network", { concurrency: true }, () => {
   for (const page of PAGES) {
-    scenario(`a worker outlasts a proxy's ${page[0]} ${page[1]} on a pop, a renewal and an ack`, async (s) => {
+    alsoOverTls(`a worker outlasts a proxy's ${page[0]} ${page[1]} on a pop, a renewal and an ack`, async (s) => {
       let runs = 0;
       await s.proxy(({ route }) => s.seen(route).length === 1 && page);
       await s.push("a");
@@ -28,13 +46,57 @@ describe("the network", { concurrency: true }, () => {
     });
   }
 
-  scenario("a push, a schedule and a declaration do not take a maintenance page for success", async (s) => {
+  alsoOverTls("a push, a schedule and a declaration do not take a maintenance page for success", async (s) => {
     await s.proxy(({ route }) => s.seen(route).length === 1 && [200, "<h1>Back soon</h1>"]);
     await Promise.all([s.queue.push(1), s.queue.schedule("k", "0 0 29 2 *", 1), s.queue.declare()]);
     assert.deepEqual(
       ["push", "timers", "configure"].filter((route) => s.seen(route).length < 2),
       [],
     );
+  });
+
+  alsoOverTls("a long Retry-After on a renewal and an ack does not make a job run again", async (s) => {
+    let runs = 0;
+    await s.proxy(({ route }) => route !== "pop" && s.seen(route).length === 1 && BUSY);
+    await s.push("a");
+    s.work(() => ++runs && s.until(() => runs > 1 || s.seen("lease").length > 1), { leaseSeconds: 12 });
+    await s.settle();
+    assert.equal(runs, 1);
+  });
+
+  alsoOverTls("a request leaves a connection that has died without a reset", async (s) => {
+    let deadPort;
+    await s.proxy(({ clientPort }) => clientPort === deadPort && never());
+    await s.queue.push(1);
+    deadPort = s.requests.pop().clientPort;
+    await s.queue.push(2);
+    assert.ok(s.requests.some(({ clientPort }) => clientPort === deadPort));
+  });
+
+  scenario("a push that gives up fails those that wait behind it, so that their repetitions keep the order", async (s) => {
+    const calls = [];
+    await s.proxy(() => s.requests.length === 1 && calls.push(s.queue.push(2)) && BUSY);
+    await assert.rejects(s.queue.push(1), { name: "UnavailableError" });
+    assert.deepEqual(await outcomes(calls), ["UnavailableError"]);
+    await Promise.all([s.queue.push(1), s.queue.push(2)]);
+    assert.deepEqual(
+      (await s.receive(2)).map((job) => job.data),
+      [1, 2],
+    );
+  });
+
+  scenario("an outage during the search for a refused push fails the rest of the request", async (s) => {
+    await s.proxy(() => [[413, ""], undefined, [413, ""], BUSY][s.requests.length - 1]);
+    const calls = [1, 2, 3, 4].map((data) => s.queue.push(data));
+    assert.deepEqual(await outcomes(calls), ["done", "done", "UnavailableError", "UnavailableError"]);
+  });
+
+  scenario("a change that gives up fails the later changes of its key, but not its repetition", async (s) => {
+    await s.proxy(() => s.requests.length === 1 && BUSY);
+    const first = s.queue.cancel("k");
+    const later = Array.from({ length: 20 }, () => s.queue.push(1, { key: "k", delayMs: 3_600_000 }));
+    const calls = [first.catch(() => s.queue.cancel("k")), ...later];
+    assert.deepEqual(await outcomes(calls), ["done", ...later.map(() => "UnavailableError")]);
   });
 
   scenario("the broker's own 404 stops a worker", async (s) => {
@@ -59,7 +121,7 @@ describe("the network", { concurrency: true }, () => {
     assert.ok(s.warned(/token function failed.*unreachable/));
   });
 
-  scenario("a worker outlasts a stale token both before and after an outage", async (s) => {
+  alsoOverTls("a worker outlasts a stale token both before and after an outage", async (s) => {
     const statuses = [204, 401, 502, 502, 502, 401];
     const url = await s.proxy(({ route }) => route === "pop" && [statuses.shift(), ""]);
     s.connect({ url, token: () => process.env.REGENT_TOKEN, timeoutMs: 500 });
@@ -73,7 +135,7 @@ describe("the network", { concurrency: true }, () => {
     await assert.rejects(s.queue.push(1), { name: "UnavailableError", message: /token function/ });
   });
 
-  scenario("other failed requests do not move pushes to another broker", async (s) => {
+  alsoOverTls("other failed requests do not move pushes to another broker", async (s) => {
     const first = await s.proxy(({ route }) => route !== "push" && [503, '{"error": "pool"}', "application/json"]);
     s.connect({ url: [first, await s.proxy()] });
     await s.queue.push(1);
@@ -86,7 +148,7 @@ describe("the network", { concurrency: true }, () => {
     );
   });
 
-  scenario("a password in the URL is sent, but not logged", async (s) => {
+  alsoOverTls("a password in the URL is sent, but not logged", async (s) => {
     const url = await s.proxy(() => [s.requests.length === 1 ? 502 : 401, ""]);
     s.connect({ url: url.replace("//", "//shop:open%40sesame@"), token: "" });
     assert.doesNotMatch(inspect([await s.queue.push(1).catch((error) => error), s.warnings, s.queue], { depth: 9 }), /sesame/);
@@ -94,10 +156,8 @@ describe("the network", { concurrency: true }, () => {
   });
 
   scenario("a private certificate authority is trusted only with ca", async (s) => {
-    const command = "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=test -addext subjectAltName=IP:127.0.0.1";
-    const pem = execFileSync("openssl", command.split(" "), { encoding: "utf8", stdio: "pipe" });
-    const ca = pem.slice(pem.indexOf("-----BEGIN CERTIFICATE"));
-    const url = await s.proxy(undefined, { key: pem, cert: ca });
+    const { key, cert: ca } = selfSigned("private");
+    const url = await s.proxy(undefined, { key, cert: ca });
     await assert.rejects(s.regent.request("POST", "/api/v1/push", {}), /self.signed/);
     assert.throws(() => s.connect({ url, ca: "ca.pem" }), /not its path/);
     for (const options of [{ ca }, { ca, headers: { host: "queue.internal" } }, { ca, agent: new Agent() }, { agent: new Agent({ ca }) }]) {

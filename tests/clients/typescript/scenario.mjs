@@ -4,7 +4,7 @@ import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import http from "node:http";
-import https from "node:https";
+import http2 from "node:http2";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -48,6 +48,8 @@ class Scenario {
   warnings = [];
   /** The requests that have reached a proxy. */
   requests = [];
+  /** The key and the certificate of its proxies, if they use TLS. */
+  tls;
   #stop = new AbortController();
   #workers = [];
 
@@ -62,15 +64,19 @@ class Scenario {
     this.queue = this.regent.queue(this.name);
   }
 
-  /** Connects through a proxy. If `rule` returns a status, a body and perhaps a content type, the proxy responds with those. */
-  async proxy(rule = () => {}, tls = undefined) {
-    const server = (tls ? https : http).createServer(tls ?? {}, async (incoming, response) => {
+  /**
+   * Connects through a proxy. If `rule` returns a status, a body and perhaps a content type and headers, the proxy responds with those.
+   * With TLS, it also offers HTTP/2, as most proxies do.
+   */
+  async proxy(rule = () => {}, tls = this.tls) {
+    const server = tls ? http2.createSecureServer({ ...tls, allowHTTP1: true }) : http.createServer();
+    server.on("request", async (incoming, response) => {
       const { url: path, method, headers } = incoming;
       const body = await text(incoming).catch(() => "");
-      const request = { route: path.split(/[/?]/)[3], path, headers, body: body && JSON.parse(body), url };
+      const request = { route: path.split(/[/?]/)[3], path, headers, body: body && JSON.parse(body), url, clientPort: incoming.socket.remotePort };
       this.requests.push(request);
-      const [status, page, type = "text/html"] = rule(request) || [];
-      if (status) return response.writeHead(status, { "content-type": type }).end(page);
+      const [status, page, type = "text/html", more] = (await rule(request)) || [];
+      if (status) return response.writeHead(status, { "content-type": type, ...more }).end(page);
       const upstream = http.request(process.env.REGENT_URL + request.path, { method, headers, agent: false });
       upstream.on("response", (reply) => (request.status = reply.statusCode));
       upstream.on("response", (reply) => reply.pipe(response.writeHead(reply.statusCode, reply.headers)));
