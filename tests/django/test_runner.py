@@ -21,6 +21,36 @@ class Hangs(BrokerTestCase):
         pathlib.Path("started").touch()
         time.sleep(600)
 """
+WITH_TENANTS = """
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connection
+from regent_client import AsyncRegent, Regent
+from regent_client.django import job_scope
+from regent_client.django.testing import BrokerTestCase
+
+class Tenants(BrokerTestCase):
+    def check(self, work):
+        def handle(job):
+            with connection.cursor() as cursor:
+                cursor.execute("SHOW search_path")
+                paths.append(cursor.fetchone()[0])
+            connection.set_schema(job.data)
+
+        paths = []
+        Regent().queue("jobs").push_many(["ann", "bob", "eve"])
+        work(handle, around=job_scope, until_empty=True)
+        self.assertEqual(paths, ["public"] * 3)
+
+    def test_blocking(self):
+        self.check(Regent().queue("jobs").work)
+
+    def test_asyncio(self):
+        async def work(handle, **options):
+            async with AsyncRegent() as regent:
+                await regent.queue("jobs").work(sync_to_async(handle), **options)
+
+        self.check(async_to_sync(work))
+"""
 
 
 class Runner(ProjectTest):
@@ -35,6 +65,12 @@ class Runner(ProjectTest):
         output = self.manage("test", *labels).ends()
         self.assertNotIn("Exception ignored", output)
         self.assert_test_databases_are_dropped()
+
+    def test_a_job_does_not_inherit_the_schema_of_django_tenants(self) -> None:
+        self.configure("INSTALLED_APPS += ['django.contrib.contenttypes']")
+        self.configure("DATABASES['default']['ENGINE'] = 'django_tenants.postgresql_backend'")
+        (self.folder / "test_tenants.py").write_text(WITH_TENANTS)
+        self.manage("test", "test_tenants").ends()
 
     def test_a_missing_binary_is_named(self) -> None:
         self.configure("REGENT_BINARY = 'nowhere/regent'")

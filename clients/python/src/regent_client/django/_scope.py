@@ -69,6 +69,8 @@ class JobScope:
             raise WrongForm("with AsyncRegent, pass job_scope itself as around, or enter it with `async with`")
         reset_queries()
         close_old_connections()
+        for connection in connections.all(initialized_only=True):
+            _leave_tenant(connection)
         _kept(None).lend_caches()
 
     def __exit__(self, *_: object) -> None:
@@ -99,12 +101,20 @@ def _close_connections() -> None:
         # Under `async_to_sync`, as in an asynchronous test, the jobs run in the caller's thread and transaction.
         if not connection.in_atomic_block:
             connection.close()
+            _leave_tenant(connection)
+
+
+def _leave_tenant(connection: BaseDatabaseWrapper) -> None:
+    """django-tenants keeps the chosen schema even when the connection closes, so the next job would read another customer's rows."""
+    if reset := getattr(connection, "set_schema_to_public", None):
+        reset()
 
 
 def job_scope(job: object) -> JobScope:
     """Pass this as a worker's `around`, with `Regent` or `AsyncRegent`.
 
-    It replaces broken and expired database connections, and lets later jobs reuse the cache clients. A blocking worker keeps its
-    connections for `CONN_MAX_AGE`, and closes them when it ends. With asyncio each job connects anew, so use Django's connection pool.
+    It replaces broken and expired database connections, resets the schema of django-tenants, and lets later jobs reuse the cache
+    clients. A blocking worker keeps its connections for `CONN_MAX_AGE`, and closes them when it ends. With asyncio each job connects
+    anew, so use Django's connection pool.
     """
     return JobScope()
