@@ -1,7 +1,9 @@
+import asyncio
+
 from django.db import connection
 from django.test import TestCase
-from regent_client import Regent, UnavailableError
-from regent_client.django.testing import BrokerTestCase
+from regent_client import AsyncRegent, Regent, RegentError, UnavailableError
+from regent_client.django.testing import BrokerTestCase, real_broker
 
 from .support import regent
 
@@ -9,6 +11,15 @@ from .support import regent
 class WithoutBroker(TestCase):
     def test_a_push_finds_the_schema(self) -> None:
         self.assertEqual(regent.queue("jobs").push(1, connection=connection).status, "staged")
+
+    def test_no_client_reaches_the_real_broker(self) -> None:
+        async def push() -> None:
+            async with AsyncRegent() as client:
+                await client.queue("jobs").push(1)
+
+        queue = regent.queue("jobs")
+        for call in (lambda: queue.push(1), lambda: queue.work(print), queue.declare, lambda: asyncio.run(push())):
+            self.assertRaisesRegex(RegentError, "must not reach the real broker.*BrokerTestCase", call)
 
 
 class WithBroker(BrokerTestCase):
@@ -34,7 +45,8 @@ class WithBroker(BrokerTestCase):
         client = Regent(timeout=0.1)
 
         def check() -> None:
-            with self.assertRaises(UnavailableError) as raised:
+            self.assertRaisesRegex(RegentError, "must not reach", client.request, "GET", "/health")
+            with real_broker(), self.assertRaises(UnavailableError) as raised:
                 client.request("GET", "/health")
             self.assertNotIn(self.broker_url, str(raised.exception))
 

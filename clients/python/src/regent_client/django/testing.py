@@ -1,4 +1,4 @@
-"""Regent in Django's tests. Everything here runs the program `regent`, from the PATH or from the setting `REGENT_BINARY`."""
+"""Regent in Django's tests. The program `regent` comes from the PATH or from the setting `REGENT_BINARY`."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,11 +10,11 @@ from django.db.models.signals import pre_migrate
 from django.test import TransactionTestCase
 from django.test.runner import DiscoverRunner
 
+from .. import _destination
 from .._address import Broker
-from .._api import Api
 from . import _test_broker
 
-__all__ = ["BrokerTestCase", "RegentTestRunner", "migrate_test_database", "running_broker"]
+__all__ = ["BrokerTestCase", "RegentTestRunner", "migrate_test_database", "real_broker", "running_broker"]
 
 
 def migrate_test_database(alias: str = DEFAULT_DB_ALIAS) -> None:
@@ -51,23 +51,17 @@ class RegentTestRunner(DiscoverRunner):
         return created
 
 
-class _Redirection:
-    """Takes the place of every client's list of brokers. Applications create their clients at import, long before a test has a broker."""
-
-    def __init__(self, url: str) -> None:
-        self._broker = Broker(url)
-
-    def __get__(self, api: Api, _: object) -> list[Broker]:
-        return [self._broker] * len(vars(api)["_brokers"])
-
-    def __set__(self, api: Api, brokers: list[Broker]) -> None:
-        vars(api)["_brokers"] = brokers
+@contextmanager
+def real_broker() -> Iterator[None]:
+    """Lets all clients of this process reach the brokers at their own URLs, which they otherwise refuse in Django's tests."""
+    with mock.patch.object(_destination, "chosen", "configured"):
+        yield
 
 
 @contextmanager
 def running_broker(alias: str = DEFAULT_DB_ALIAS) -> Iterator[str]:
     """Runs a broker without queues on the test database, and yields its URL. Meanwhile, all clients of this process use that broker."""
-    with _test_broker.serve(connections[alias]) as url, mock.patch.object(Api, "_brokers", _Redirection(url), create=True):
+    with _test_broker.serve(connections[alias]) as url, mock.patch.object(_destination, "chosen", Broker(url)):
         _test_broker.empty(connections[alias], url)
         yield url
 
