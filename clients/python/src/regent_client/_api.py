@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from ._address import Broker
 from ._clock import monotonic
+from ._destination import destination
 from ._errors import AuthError, RegentError, RequestError, TokenError, TooLargeError, UnavailableError
 from ._log import log
 from ._message import T
@@ -133,7 +134,7 @@ class Api:
         refused_at = math.inf
         while True:
             index, delay = self._current[purpose], backoff * random.uniform(0.5, 1)
-            broker = self._brokers[index]
+            broker = destination(self._brokers[index])
             try:
                 request = Request(broker, method, path, self._headers_for(broker), body.encode() if body else None, attempt)
                 result = _interpret(request, (yield request), read, purpose)
