@@ -98,9 +98,25 @@ class Command(ProjectTest):
         self.configure("DATABASES['default']['NAME'] += '_other'")
         self.assertIn("No broker seems to use the database", output())
 
+    def test_a_drain_succeeds_only_if_it_has_emptied_the_queues(self) -> None:
+        self.new_broker().start()
+        self.manage("migrate", "--run-syncdb").ends()
+        self.enqueue("note_when.enqueue('first', 'gate')")
+        worker = self.manage("regent_work", "--until-empty", "--shutdown-seconds", "0")
+        worker.await_output("waiting for gate")
+        worker.terminate()
+        self.assertIn("before it had emptied", worker.ends(1))
+        (self.folder / "gate").touch()
+        self.manage("regent_work", "--until-empty").ends()
+
+    def test_a_drain_that_leaves_a_postponed_task_says_so(self) -> None:
+        self.new_broker().start()
+        self.enqueue("from shop.tasks.odd import throttled; throttled.enqueue()")
+        self.assertIn("waiting for a retry", self.manage("regent_work", "--until-empty").ends(75))
+
     def test_signals_end_the_wait_for_a_broker(self) -> None:
-        for number, code in ((signal.SIGTERM, 0), (signal.SIGINT, 130)):
-            worker = self.manage("regent_work")
+        for number, flags, code in ((signal.SIGTERM, [], 0), (signal.SIGINT, [], 130), (signal.SIGTERM, ["--until-empty"], 1)):
+            worker = self.manage("regent_work", *flags)
             worker.await_output("retrying")
             worker.send_signal(number)
             self.assertNotIn("Traceback", worker.ends(code))

@@ -19,8 +19,10 @@ if "MAILERS" not in globals():
     EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 """
 PYTEST_TESTS = """
-from django.core.management import call_command
+import pytest
+from django.core.management import CommandError, call_command
 from shop.accounts import sign_up
+from shop.reminders import welcome_again
 
 def test_without_a_broker(db):
     sign_up("bob")
@@ -29,6 +31,15 @@ def test_with_a_broker(broker, mailoutbox):
     sign_up("eve")
     call_command("regent_work", until_empty=True)
     assert [message.to for message in mailoutbox] == [["eve@example.com"]]
+
+def test_a_partition(broker, mailoutbox, django_user_model):
+    welcome_again(django_user_model.objects.create_user("joe", "joe@example.com"))
+    call_command("regent_work", until_empty=True)
+    assert [message.to for message in mailoutbox] == [["joe@example.com"]]
+
+def test_the_real_broker_is_refused(transactional_db):
+    with pytest.raises(CommandError, match="must not reach the real broker"):
+        call_command("regent_work", until_empty=True)
 """
 PUSH = """
 from django.contrib.auth.models import User
@@ -83,5 +94,5 @@ class Guide(ProjectTest):
     @unittest.skipUnless(site.has_tasks, "needs django.tasks")
     def test_the_fixtures_for_pytest(self) -> None:
         self.append("test_shop.py", PYTEST_TESTS)
-        self.assertIn("3 passed", self.spawn("pytest", "--ds", "mysite.settings", "-W", "error", "test_shop.py", "shop/tests.py").ends())
+        self.assertIn("5 passed", self.spawn("pytest", "--ds", "mysite.settings", "-W", "error", "test_shop.py", "shop/tests.py").ends())
         self.assert_test_databases_are_dropped()

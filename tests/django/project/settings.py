@@ -13,6 +13,7 @@ DATABASES = {
         "CONN_MAX_AGE": None,
     },
     "sqlite": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+    "archive": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
 }
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 TIME_ZONE = "Asia/Tokyo"

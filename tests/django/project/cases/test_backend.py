@@ -7,9 +7,8 @@ from pathlib import Path
 from unittest import mock
 
 from asgiref.sync import async_to_sync
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import DatabaseError, connection, transaction
 from django.tasks import TaskResult, default_task_backend, task, task_backends
 from django.tasks.exceptions import InvalidTask
@@ -22,16 +21,7 @@ from shop import tasks
 from shop.models import notes
 from shop.tasks import odd
 
-from .support import dead_letters, regent, wait_until
-
-
-def options(queues: object = ("default", "mail"), **given: object) -> override_settings:
-    return override_settings(TASKS={"default": {**settings.TASKS["default"], "QUEUES": queues, "OPTIONS": given}})
-
-
-def work(*flags: str) -> str:
-    call_command("regent_work", *flags, until_empty=True, retry_delays=[], stderr=(warnings := io.StringIO()))
-    return warnings.getvalue()
+from .support import dead_letters, options, regent, wait_until, work
 
 
 class Tasks(BrokerTestCase):
@@ -88,13 +78,24 @@ class Tasks(BrokerTestCase):
     def test_retries_and_dead_letters(self) -> None:
         tasks.follow.enqueue("fail", "later", "exit", "succeed")
         work()
-        self.assertEqual(self.events[2::2], ["finished FAILED 1", "finished READY 2", "finished FAILED 3", "finished SUCCESSFUL 4"])
+        self.assertEqual(self.events[2::2], ["finished READY 1", "finished READY 2", "finished READY 3", "finished SUCCESSFUL 4"])
+        self.assertEqual([result.finished_at for result in self.results[:3]], [None] * 3)
         self.assertIs(self.results[0].errors[0].exception_class, ValueError)
         tasks.follow.enqueue("dead")
         tasks.follow.enqueue("fail", "fail", "succeed")
         with options(QUEUE_OPTIONS={"default": {"retry_limit": 1}}):
             work()
         self.assertEqual(dead_letters(), ["DeadLetter: hopeless", "ValueError: broken"])
+        statuses = {step: [result.status for result in self.results[4:] if result.args[0] == step] for step in ("dead", "fail")}
+        self.assertEqual(statuses, {"dead": ["FAILED"], "fail": ["READY", "FAILED"]})
+
+    def test_a_group_of_errors_has_the_status_of_its_members(self) -> None:
+        odd.raise_group.enqueue("dead", "later")
+        odd.raise_group.enqueue("dead", "fail")
+        odd.raise_group.enqueue("later", "later")
+        work()
+        first = [(result.status, len(result.errors)) for result in self.results if result.attempts == 1]
+        self.assertEqual(first, [("FAILED", 1), ("READY", 1), ("READY", 0)])
 
     def test_nothing_after_a_commit_repeats_the_task(self) -> None:
         self.connect(task_finished, lambda **_: 1 / 0)
@@ -102,6 +103,7 @@ class Tasks(BrokerTestCase):
         tasks.note_once.enqueue()
         work()
         self.assertEqual((notes(), dead_letters()), (["once", "returned"], []))
+        self.assertEqual([result.status for result in self.results], ["SUCCESSFUL", "FAILED"])
 
     def test_run_after(self) -> None:
         soon = timezone.now() + timedelta(seconds=1)
@@ -165,7 +167,8 @@ class Tasks(BrokerTestCase):
         strangers = ["shop.elsewhere.stray", "shop.tasks.plain", "shop.tasks.note.func", "os.getpid"]
         malformed = [None, [], {"task": 1}, {"task": "shop.tasks.note", "args": "x"}, {"task": "shop.tasks.note", "kwargs": None}]
         regent.queue("default").push_many([*({"task": path} for path in strangers), *malformed, {"task": "shop.tasks.inner.nested"}])
-        work()
+        with mock.patch("regent_client.django._handler.UNKNOWN_WAIT", timedelta(0)):
+            work()
         self.assertEqual(notes(), ["nested"])
         self.assertNotIn("shop.elsewhere", sys.modules)
         self.assertEqual([error.split(":")[0] for error in dead_letters()], ["DeadLetter"] * 5 + ["LookupError"] * 4)
@@ -199,6 +202,8 @@ class Tasks(BrokerTestCase):
             self.assertRaisesRegex(CommandError, expected, work, *flags)
         with options(QUEUE_OPTIONS={"mail": {"retry_delay": "soon"}}):
             self.assertRaisesRegex(CommandError, "retryDelay", work)
+        with options(QUEUE_OPTIONS={"mail": {"retry_delay": float("nan")}}):
+            self.assertRaisesRegex(CommandError, "QUEUE_OPTIONS", work)
         with override_settings(TASKS={"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}):
             self.assertRaisesRegex(CommandError, "uses DummyBackend", work)
 
@@ -213,6 +218,12 @@ class WithoutBroker(TestCase):
         self.assertRaises(InvalidTask, tasks.note.using, priority=1)
         self.assertRaises(InvalidTask, tasks.note.using, queue_name="other")
         self.assertRaises(InvalidTask, tasks.note.using, run_after=datetime.now())
+
+    def test_a_key_that_would_arrive_as_text_is_refused(self) -> None:
+        for key in (7, 2.5, True, None):
+            self.assertRaisesRegex(TypeError, f"key {key} .* as text", tasks.echo.enqueue, {key: 3})
+            self.assertRaisesRegex(TypeError, f"key {key} .* as text", tasks.echo.enqueue, cart=({"lines": [{key: 3}]},))
+        self.assertEqual(tasks.echo.enqueue({"7": 3}).args, [{"7": 3}])
 
     def test_all_contexts_share_a_client_whose_pushes_can_be_captured(self) -> None:
         self.assertIs(task_backends.create_connection("default").client, default_task_backend.client)

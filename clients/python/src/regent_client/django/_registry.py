@@ -14,14 +14,18 @@ from django.utils.module_loading import module_has_submodule
 
 
 def discover(modules: Sequence[str]) -> "dict[str, Task[..., Any]]":
-    """Imports each app's `tasks` and the given modules, with their submodules. Returns their tasks by path."""
+    """Imports each app's `tasks` and the given modules, with their submodules. Returns their tasks by path.
+
+    Each name that a task has in these modules is a path too, so the backlog of a task that was moved or renamed still runs.
+    """
     of_apps = [f"{app.name}.tasks" for app in apps.get_app_configs() if module_has_submodule(app.module, "tasks")]
-    values = [value for name in (*of_apps, *modules) for module in _with_submodules(name) for value in list(vars(module).values())]
+    searched = [module for name in (*of_apps, *modules) for module in _with_submodules(name)]
+    named = {f"{module.__name__}.{name}": value for module in searched for name, value in list(vars(module).items()) if _is_task(value)}
     tasks: dict[str, Task[..., Any]] = {}
-    for task in filter(_is_task, values):
+    for task in named.values():
         if tasks.setdefault(task.module_path, task).func != task.func:
             raise InvalidTask(f"Two different tasks have the path {task.module_path}. Define each with `def` and a name of its own.")
-    return tasks
+    return named | tasks
 
 
 def require_registered(task: "Task[..., Any]", modules: Sequence[str], alias: str) -> None:

@@ -16,9 +16,11 @@ from django.utils.json import normalize_json
 from .. import Message, Regent
 from .._json import encode
 from . import _options
+from ._commit import after_commits, other_transactions
+from ._partition import PartitionedTask, in_partition
 from ._registry import require_registered
 
-__all__ = ["RegentBackend"]
+__all__ = ["RegentBackend", "in_partition"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -69,7 +71,9 @@ class RegentBackend(BaseTaskBackend):
         if run_at is not None and timezone.is_naive(run_at):
             run_at = timezone.make_aware(run_at, timezone.get_default_timezone())
         payload = normalize_json({"task": task.module_path, "args": args, "kwargs": kwargs, "enqueued_at": now.astimezone().isoformat()})
-        message = self.client.queue(task.queue_name).message(payload, run_at=run_at)
+        _require_text_keys(payload)
+        partition = task.partition if isinstance(task, PartitionedTask) else None
+        message = self.client.queue(task.queue_name).message(payload, run_at=run_at, partition=partition)
         result = TaskResult(
             task=task,
             id=message.item["transactionId"],
@@ -84,21 +88,29 @@ class RegentBackend(BaseTaskBackend):
             errors=[],
             worker_ids=[],
         )
-        if self._options.push == "sql":
-            self._push_in_transaction(message, result)
+        own, in_sql = connections[self._options.database], self._options.push == "sql"
+        if in_sql and own.vendor != "postgresql":
+            raise ImproperlyConfigured(f"The database {own.alias!r} is not PostgreSQL, so {OVER_HTTP}.")
+        others = other_transactions(own)
+        if in_sql and not others:
+            self._push(message, result, own)
         else:
             # After the commit, it would be too late to refuse a value such as NaN.
             encode(payload)
-            transaction.on_commit(partial(self._push, message, result), using=self._options.database)
+            after_commits(others or [own], partial(self._push_alone if in_sql else self._push, message, result))
         return result
 
-    def _push_in_transaction(self, message: Message[Any], result: "TaskResult[..., Any]") -> None:
-        connection = connections[self._options.database]
-        if connection.vendor != "postgresql":
-            raise ImproperlyConfigured(f"The database {connection.alias!r} is not PostgreSQL, so {OVER_HTTP}.")
-        self._push(message, result, connection)
+    def _push_alone(self, message: Message[Any], result: "TaskResult[..., Any]") -> None:
+        # A client with `require_transaction` would refuse autocommit.
+        with transaction.atomic(using=self._options.database):
+            self._send(message, result, connections[self._options.database])
+        task_enqueued.send(type(self), task_result=result)
 
     def _push(self, message: Message[Any], result: "TaskResult[..., Any]", connection: object = None) -> None:
+        self._send(message, result, connection)
+        task_enqueued.send(type(self), task_result=result)
+
+    def _send(self, message: Message[Any], result: "TaskResult[..., Any]", connection: object) -> None:
         try:
             self.client.queue(result.task.queue_name).push_many([message], connection=connection)
         except DatabaseError as error:
@@ -106,4 +118,15 @@ class RegentBackend(BaseTaskBackend):
             if hint := HINTS.get(getattr(getattr(error.__cause__, "diag", None), "sqlstate", "")):
                 error.add_note(hint)
             raise
-        task_enqueued.send(type(self), task_result=result)
+
+
+def _require_text_keys(value: object) -> None:
+    """JSON would turn any other key into text, and the task would not find it."""
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            if not isinstance(key, str):
+                raise TypeError(f"The key {key!r} in a task's arguments would arrive as text. Use strings as keys, or a list of pairs.")
+            _require_text_keys(inner)
+    elif isinstance(value, list):
+        for inner in value:
+            _require_text_keys(inner)

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 
 from django.tasks import TaskContext, task
+from regent_client import DeadLetter, RetryLater
 
 from . import announce, note_async
 
@@ -34,6 +35,18 @@ async def async_generator() -> AsyncIterator[None]:
 @task(takes_context=True)
 def late(context: TaskContext) -> None:
     context.job.lease_lost.wait()
+
+
+@task(takes_context=True)
+def raise_group(context: TaskContext, *names: str) -> None:
+    errors = {"fail": ValueError("broken"), "later": RetryLater(0), "dead": DeadLetter("hopeless")}
+    if context.attempt == 1:
+        raise ExceptionGroup("outer", [ExceptionGroup("inner", [errors[name] for name in names])])
+
+
+@task
+def throttled() -> None:
+    raise RetryLater(3600)
 
 
 @task

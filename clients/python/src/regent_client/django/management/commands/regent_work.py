@@ -6,28 +6,31 @@ from argparse import ArgumentParser
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import django
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, CommandError
 from django.db import close_old_connections, connections
 
-from regent_client import Queue, RegentError, RequestError, UnavailableError
+from regent_client import RegentError, UnavailableError
 from regent_client.django import job_scope
 from regent_client.django._exit import end_soon
 
 if TYPE_CHECKING:
+    from regent_client.django._declarations import Declarations
     from regent_client.django.backend import RegentBackend
 
 WORK_OPTIONS = ("concurrency", "timeout_seconds", "shutdown_seconds", "lease_seconds", "retry_delays", "until_empty")
 DECLARE_INTERVAL_SECONDS = 1
-# A queue that was created by a configure request has another default.
-LEASE_OF_PUSHED_QUEUE = 60
+# EX_TEMPFAIL of sysexits.h.
+PENDING_CODE = 75
+PENDING = "No task is ready, but some are still running elsewhere, waiting for a retry, or paused."
+INTERRUPTED = "A signal stopped the worker before it had emptied its queues."
 
 
 class Command(BaseCommand):
     help = "Runs the tasks of Regent's backend for django.tasks, until SIGTERM or Ctrl-C."
+    _owns_process = False
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
@@ -44,11 +47,15 @@ class Command(BaseCommand):
             metavar="SECONDS",
             help="The delay before each retry. The last one repeats, and the flag alone retries immediately. Default: 2 10 50 ...",
         )
-        add("--until-empty", action="store_true", help="Exit when no task is ready.")
+        add(
+            "--until-empty",
+            action="store_true",
+            help=f"Exit when no task is ready. The exit code is {PENDING_CODE} if tasks are still unfinished, and 1 after a signal.",
+        )
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Unlike `call_command`, this owns the process."""
-        code = 1
+        self._owns_process, code = True, 1
         try:
             super().run_from_argv(argv)
             code = 0
@@ -59,7 +66,7 @@ class Command(BaseCommand):
             end_soon(code)
 
     def handle(self, *_: object, **options: Any) -> None:
-        with _exit_on_signals():
+        with _exit_on_signals(INTERRUPTED if options["until_empty"] else 0):
             backend = _backend(options["backend"])
             if connections[backend._options.database].in_atomic_block:
                 raise CommandError(
@@ -67,18 +74,28 @@ class Command(BaseCommand):
                     "In a test, use regent_client.django.testing.BrokerTestCase."
                 )
             try:
-                self._work(backend, options)
+                ending = self._work(backend, options)
             except RegentError as error:
                 raise CommandError(str(error)) from error
+        if ending == "pending":
+            # A test may well leave a task that waits for its retry.
+            if self._owns_process:
+                raise CommandError(PENDING, returncode=PENDING_CODE)
+            self.stderr.write(PENDING)
+        elif ending != "empty" and options["until_empty"]:
+            raise CommandError(INTERRUPTED)
 
-    def _work(self, backend: "RegentBackend", options: Mapping[str, Any]) -> None:
+    def _work(self, backend: "RegentBackend", options: Mapping[str, Any]) -> str:
         from django.tasks.exceptions import InvalidTask
 
         from regent_client.django import _mismatch
+        from regent_client.django._declarations import Declarations
         from regent_client.django._handler import Handler
 
+        names = _queue_names(backend, options["queue"])
+        declarations = Declarations(backend, names, self.stderr.write)
         try:
-            names, handler = _queue_names(backend, options["queue"]), Handler(backend)
+            handler = Handler(backend, declarations)
         except InvalidTask as error:
             raise CommandError(str(error)) from error
         try:
@@ -90,44 +107,33 @@ class Command(BaseCommand):
         close_old_connections()
         # A test that drains the queues stays quiet.
         is_quiet = options["verbosity"] <= options["until_empty"]
-        for queue in queues:
-            self._declare(backend, queue, may_wait=not options["until_empty"], is_quiet=is_quiet)
+        self._declare(declarations, may_wait=not options["until_empty"], is_quiet=is_quiet)
         if warning := _mismatch.find(backend):
             self.stderr.write(warning)
         if not is_quiet:
-            self.stdout.write(f"Serving the queues: {', '.join(names)}. Known tasks: {len(handler.tasks)}.")
-            for path in sorted(handler.tasks) if options["verbosity"] > 1 else ():
+            paths = sorted({task.module_path for task in handler.tasks.values()})
+            self.stdout.write(f"Serving the queues: {', '.join(names)}. Known tasks: {len(paths)}.")
+            for path in paths if options["verbosity"] > 1 else ():
                 self.stdout.write(f"  {path}")
             self.stdout.flush()
-        backend.client.work(*workers)
+        with declarations.kept():
+            ending = backend.client.work(*workers)
+        if ending == "empty":
+            declarations.after_drain()
+        return ending
 
-    def _declare(self, backend: "RegentBackend", queue: Queue[Any], may_wait: bool, is_quiet: bool) -> None:
+    def _declare(self, declarations: "Declarations", may_wait: bool, is_quiet: bool) -> None:
         """A worker outlasts an outage, also one that began before its start."""
-        options = backend._options.queue_options.get(queue.name, {})
         while True:
             try:
-                before = None if "ordered" in options else _present_options(backend, queue.name)
-                queue.declare(**{"ordered": False, **options})
-                break
+                return declarations.declare_all(is_quiet)
+            except (TypeError, ValueError) as error:
+                raise CommandError(f"Cannot declare the queues with their QUEUE_OPTIONS: {error}") from error
             except UnavailableError as error:
                 if not may_wait:
                     raise
                 self.stderr.write(f"Waiting for the broker: {error}")
                 time.sleep(DECLARE_INTERVAL_SECONDS)
-        # The broker does not record whether the order was chosen, or is the default of a queue that an early task has created.
-        if before and before.get("ordered", True) and not (is_quiet and before.get("leaseTime") == LEASE_OF_PUSHED_QUEUE):
-            self.stderr.write(
-                f"The queue {queue.name!r} was ordered, and is now unordered. If its tasks must run in order, "
-                f"add {queue.name!r}: {{'ordered': True}} to QUEUE_OPTIONS in the OPTIONS of TASKS[{backend.alias!r}]."
-            )
-
-
-def _present_options(backend: "RegentBackend", name: str) -> Any:
-    try:
-        return backend.client.request("GET", f"/api/v1/resources/queues/{quote(name, safe='')}").get("options")
-    except RequestError:
-        # The queue is new, or the token may not read it.
-        return None
 
 
 def _backend(alias: str) -> "RegentBackend":
@@ -166,12 +172,12 @@ def _queue_names(backend: "RegentBackend", given: list[str] | str | None) -> lis
 
 
 @contextmanager
-def _exit_on_signals() -> Iterator[None]:
+def _exit_on_signals(code: int | str) -> Iterator[None]:
     """Covers the time before `work` handles SIGTERM. Without a handler, the first process of a container would ignore that signal."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(code))
     try:
         yield
     except KeyboardInterrupt:
