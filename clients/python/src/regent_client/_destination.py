@@ -14,7 +14,7 @@ def destination(configured: Broker) -> Broker:
     """The broker that gets a client's request."""
     if isinstance(chosen, Broker):
         return chosen
-    if chosen is None and _is_django_test():
+    if chosen is None and is_django_test():
         raise RegentError(
             f"a Django test must not reach the real broker at {configured.url}. Give it a broker of its own with BrokerTestCase or "
             "running_broker, or allow this one with real_broker, all from regent_client.django.testing"
@@ -22,6 +22,6 @@ def destination(configured: Broker) -> Broker:
     return configured
 
 
-def _is_django_test() -> bool:
+def is_django_test() -> bool:
     """Django's runner, its parallel processes and pytest-django all call `setup_test_environment`, which sets this attribute."""
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

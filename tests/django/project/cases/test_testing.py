@@ -12,6 +12,10 @@ class WithoutBroker(TestCase):
     def test_a_push_finds_the_schema(self) -> None:
         self.assertEqual(regent.queue("jobs").push(1, connection=connection).status, "staged")
 
+    def test_a_client_of_a_tenant_needs_no_grant(self) -> None:
+        client = Regent(headers={"x-queen-tenant": "11111111-1111-1111-1111-111111111111"})
+        self.assertEqual(client.queue("jobs").push(1, connection=connection).status, "staged")
+
     def test_no_client_reaches_the_real_broker(self) -> None:
         async def push() -> None:
             async with AsyncRegent() as client:

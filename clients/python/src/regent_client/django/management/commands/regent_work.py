@@ -24,7 +24,7 @@ WORK_OPTIONS = ("concurrency", "timeout_seconds", "shutdown_seconds", "lease_sec
 DECLARE_INTERVAL_SECONDS = 1
 # EX_TEMPFAIL of sysexits.h.
 PENDING_CODE = 75
-PENDING = "No task is ready, but some are still running elsewhere, waiting for a retry, or paused."
+PENDING = "No task is ready, but some are delayed, waiting for a retry or a limit, running elsewhere, or paused."
 INTERRUPTED = "A signal stopped the worker before it had emptied its queues."
 
 
