@@ -212,6 +212,7 @@ impl Broker {
         self.ready.trim_idle_groups();
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        while self.store.purge_timer_requests(ROWS_MAX).await? == ROWS_MAX as u64 {}
         sqs::sweep(&self.store, ROWS_MAX).await?;
         self.store.purge_leases(ROWS_MAX).await?;
         while self.store.purge_lease_acks(ROWS_MAX).await? == ROWS_MAX as u64 {}

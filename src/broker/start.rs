@@ -205,6 +205,11 @@ impl Broker {
                 payload_bytes_max: config.state.timers.payload_bytes_max,
                 require_grant: config.state.quotas.require_grant,
             },
+            tenant_claim: config
+                .authentication
+                .jwt_tenant_claim
+                .clone()
+                .filter(|_| config.authentication.tenancy_header),
         };
         let snapshots = Statistics::new(store.clone(), ready.clone(), activity.clone(), statistics.clone());
         let minutes = Minutes {

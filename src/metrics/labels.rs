@@ -100,7 +100,7 @@ pub const STATE_SWITCHES: &[&str] = &["kv", "timersSchedule", "timersFire"];
 /// The outcomes of lock requests.
 pub const LOCK_OUTCOMES: &[&str] = &["acquired", "held", "contended", "renewed", "released", "lost", "looked"];
 /// The results of requests to schedule or cancel a timer.
-pub const TIMER_STATUS: &[&str] = &["scheduled", "rescheduled", "cancelled", "absent", "duplicate"];
+pub const TIMER_STATUS: &[&str] = &["scheduled", "rescheduled", "cancelled", "absent", "duplicate", "repeated"];
 /// The results of trying to fire a due timer. `put_off` means that it will be retried.
 pub const TIMER_RESULTS: &[&str] = &["fired", "put_off", "dead", "duplicate"];
 /// The `queue` label value that sums up all queues without metrics of their own.

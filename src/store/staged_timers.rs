@@ -24,7 +24,7 @@ use crate::store::messages::segments::{AppendTx, AppendTxOptions};
 use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::staged::{TransactionSnapshot, new_rows};
 use crate::store::timers::turns::{PLANNED_MAX, Turns, in_turn};
-use crate::store::timers::{TimerName, WantedTimer};
+use crate::store::timers::{TimerName, WantedTimer, staged_deduplicates};
 
 /// The maximum number of timers per transaction. Each takes an entry in PostgreSQL's shared lock table.
 const TIMERS_MAX: i64 = 256;
@@ -90,6 +90,9 @@ const PLANNED: &str = batch_of!(
 );
 
 /// Applies each given timer's latest change from `queen.staged_timers`, and deletes the timer's rows there.
+///
+/// The SQL functions refuse the key of a repeating timer, but one can be scheduled before their transaction commits. It
+/// then stays. The cancellation does nothing, and the delayed message gets a generated key.
 const APPLY: &str = concat!(
     "WITH locked AS MATERIALIZED ( \
       SELECT s.* FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
@@ -98,9 +101,12 @@ const APPLY: &str = concat!(
         WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key ORDER BY s.id FOR UPDATE) s), \
     taken AS (DELETE FROM queen.staged_timers s USING locked l WHERE s.writer = ANY (ARRAY[l.writer]) AND s.id = l.id), \
     latest AS MATERIALIZED ( \
-      SELECT s.*, t.place FROM (SELECT DISTINCT ON (tenant, queue, key) writer, id FROM locked ORDER BY tenant, queue, key, id DESC) l \
+      SELECT s.*, CASE WHEN NOT t.repeats THEN t.place END AS place, \
+        CASE WHEN t.repeats THEN 'push-' || s.message_id ELSE s.key END AS stored_key,",
+    staged_deduplicates!("s"),
+    "AS deduplicates FROM (SELECT DISTINCT ON (tenant, queue, key) writer, id FROM locked ORDER BY tenant, queue, key, id DESC) l \
       CROSS JOIN LATERAL (SELECT * FROM queen.staged_timers s WHERE s.writer = l.writer AND s.id = l.id OFFSET 0) s \
-      LEFT JOIN LATERAL (SELECT ctid AS place",
+      LEFT JOIN LATERAL (SELECT ctid AS place, repeat IS NOT NULL AS repeats",
     row_named!(timers, "s"),
     ") t ON true), \
     gone AS (DELETE FROM queen.timers t USING latest l WHERE l.deliver_at IS NULL AND t.ctid = l.place \
@@ -109,13 +115,13 @@ const APPLY: &str = concat!(
     ", changed AS (UPDATE queen.timers t SET partition = l.partition, fire_at = l.deliver_at, deliver_at = l.deliver_at, \
         updated_at = l.staged_at, message_id = l.message_id, attempts = 0, is_zstd = false, is_encrypted = false, came_encrypted = false, \
         txn = coalesce(l.transaction_id, l.message_id::text), producer_sub = NULL, last_error = NULL, repeat = NULL, \
-        payload = convert_to(l.payload, 'UTF8'), headers = l.headers, deduplicates = l.transaction_id IS NOT NULL, \
+        payload = convert_to(l.payload, 'UTF8'), headers = l.headers, deduplicates = l.deduplicates, \
         fired_at = NULL, is_absolute = l.is_absolute \
       FROM latest l WHERE l.deliver_at IS NOT NULL AND t.ctid = l.place), \
     put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, \
         is_zstd, is_encrypted, txn, payload, headers, deduplicates, is_absolute) \
-      SELECT tenant, queue, key, partition, deliver_at, deliver_at, staged_at, staged_at, message_id, false, false, \
-        coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, transaction_id IS NOT NULL, is_absolute \
+      SELECT tenant, queue, stored_key, partition, deliver_at, deliver_at, staged_at, staged_at, message_id, false, false, \
+        coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, deduplicates, is_absolute \
       FROM latest WHERE deliver_at IS NOT NULL AND place IS NULL ORDER BY id) \
     SELECT tenant, count(deliver_at) - count(place) FROM latest GROUP BY tenant"
 );
@@ -174,6 +180,21 @@ impl Store {
              ON CONFLICT (key) DO UPDATE SET value = excluded.value, updated_at = now()",
         )
         .bind(serde_json::json!(limits).to_string())
+        .execute(&self.claims)
+        .timed("writing timers")
+        .await
+        .map(drop)
+    }
+
+    /// Saves the name of the token claim that holds the tenant, where the SQL function `queen.require_tenant` reads it.
+    pub async fn publish_tenant_claim(&self, claim: Option<&str>) -> StoreResult<()> {
+        sqlx::query(
+            "WITH unset AS (DELETE FROM queen.system_state WHERE key = 'tenant_claim' AND $1::text IS NULL) \
+             INSERT INTO queen.system_state AS s (key, value) SELECT 'tenant_claim', jsonb_build_object('name', $1::text) \
+             WHERE $1::text IS NOT NULL \
+             ON CONFLICT (key) DO UPDATE SET value = excluded.value, updated_at = now() WHERE s.value <> excluded.value",
+        )
+        .bind(claim)
         .execute(&self.claims)
         .timed("writing timers")
         .await

@@ -8,6 +8,7 @@
 
 mod due;
 pub(in crate::store) mod pending;
+pub mod requests;
 pub mod turns;
 mod usage;
 
@@ -134,6 +135,15 @@ macro_rules! is_unchanged {
     };
 }
 pub(in crate::store) use is_unchanged;
+
+/// An SQL condition that a row of `queen.staged_timers` is deduplicated when it is due. That needs a transaction id, and
+/// a key that `queen.push` has generated, because successive jobs under the application's own key may share an id.
+macro_rules! staged_deduplicates {
+    ($of:literal) => {
+        concat!(" (", $of, ".transaction_id IS NOT NULL AND ", $of, ".key ~ '^push-[0-9]{20}-[0-9a-f-]{36}$') ")
+    };
+}
+pub(in crate::store) use staged_deduplicates;
 
 macro_rules! columns {
     ($payload:literal) => {

@@ -83,6 +83,8 @@ pub struct StagedWork {
     pub timers_changed: Arc<Notify>,
     /// The settings that `queen.push` enforces for delayed messages.
     pub timer_limits: TimerLimits,
+    /// The token claim that holds the tenant, by which `queen.require_tenant` checks a client.
+    pub tenant_claim: Option<String>,
 }
 
 /// The state that is kept between polls for the rows that `queen.push` and `queen.ack` insert.
@@ -145,6 +147,7 @@ impl StagedWork {
 
     async fn work(&self, desk: &mut StagingConnection, stop: &CancellationToken) -> BrokerResult<()> {
         self.store.publish_timer_limits(self.timer_limits).await?;
+        self.store.publish_tenant_claim(self.tenant_claim.as_deref()).await?;
         let mut state = PollState::default();
         let mut full_scans = FullScans::default();
         let mut wake = Wake::Check;

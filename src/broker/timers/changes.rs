@@ -10,13 +10,14 @@ use uuid::Uuid;
 
 use super::alarm::Alarm;
 use super::repeat::Repeat;
-use super::{Operation, Replaces, Status, TimerMessage, TimerName, TimerResult, TimerRow, id_due_at};
+use super::{Kind, Operation, Replaces, Status, TimerMessage, TimerName, TimerResult, TimerRow, WrongKind, id_due_at};
 use crate::broker::messages::append::Original;
 use crate::ids::TenantId;
 use crate::store::StoreResult;
 use crate::store::messages::segments::AppendTx;
 use crate::store::names::NameLock;
 use crate::store::timers::TimerChange;
+use crate::store::timers::requests::TimerRequest;
 
 /// An in-memory copy of the timers that a batch of requests has locked. Each accepted request updates the copy.
 #[derive(Debug)]
@@ -26,6 +27,10 @@ pub struct Timers {
     pending: HashMap<(TenantId, TimerName), Pending>,
     /// The timers whose rows must be written or deleted.
     changed: HashSet<(TenantId, TimerName)>,
+    /// The batch's requests that have been applied, earlier or within the batch.
+    applied: HashSet<TimerRequest>,
+    /// Those of `applied` that must be written.
+    new_requests: Vec<TimerRequest>,
 }
 
 #[derive(Debug)]
@@ -54,6 +59,13 @@ fn repeat_of(message: &TimerMessage) -> Option<Repeat> {
     Repeat::parse(message.repeat.as_ref()?)
 }
 
+fn request_of(tenant: TenantId, operation: &Operation) -> Option<TimerRequest> {
+    match operation {
+        Operation::Schedule { name, request_id: Some(id), .. } => Some(TimerRequest::new(*id, tenant, name)),
+        _ => None,
+    }
+}
+
 /// Returns the advisory locks that the operations need.
 pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = NameLock> {
     operations.iter().map(move |operation| operation.name().lock(tenant))
@@ -62,8 +74,9 @@ pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item =
 impl Timers {
     /// Reads and locks the timers that the operations name. The caller must already hold their advisory locks.
     pub async fn read(tx: &mut AppendTx, operations: &[(TenantId, &[Operation])]) -> StoreResult<Timers> {
-        let mut names = Vec::new();
+        let (mut names, mut requests) = (Vec::new(), Vec::new());
         for (tenant, all) in operations {
+            requests.extend(all.iter().filter_map(|operation| request_of(*tenant, operation)));
             names.extend(all.iter().map(|operation| match operation {
                 Operation::Schedule { name, message, delay: None, .. } => (*tenant, name, message.payload.len()),
                 _ => (*tenant, operation.name(), 0),
@@ -78,7 +91,8 @@ impl Timers {
         let pending = rows.into_iter().map(|(tenant, TimerRow { name, message, deliver_at, attempts, .. })| {
             ((tenant, name), Pending { message, deliver_at, is_absolute: false, has_failed: attempts > 0 })
         });
-        Ok(Timers { now: (now, begun), pending: pending.collect(), changed: HashSet::new() })
+        let (pending, applied) = (pending.collect(), tx.find_timer_requests(&requests).await?);
+        Ok(Timers { now: (now, begun), pending, changed: HashSet::new(), applied, new_requests: Vec::new() })
     }
 
     /// Whether these operations would replace another producer's timer without permission.
@@ -90,6 +104,22 @@ impl Timers {
             }
             _ => false,
         })
+    }
+
+    /// Finds an operation that is meant for one kind of timer, and would change a timer of the other kind.
+    pub fn wrong_kind(&self, tenant: TenantId, operations: &[Operation]) -> Option<WrongKind> {
+        operations.iter().filter(|operation| !self.is_repeated(tenant, operation)).find_map(|operation| {
+            let expected = match operation {
+                Operation::Schedule { message, keeps_kind, .. } => keeps_kind.then(|| Kind::of(message)),
+                Operation::Cancel { kind, .. } => *kind,
+            }?;
+            let found = Kind::of(&self.pending.get(&(tenant, operation.name().clone()))?.message);
+            (found != expected).then(|| WrongKind { name: operation.name().clone(), found })
+        })
+    }
+
+    fn is_repeated(&self, tenant: TenantId, operation: &Operation) -> bool {
+        request_of(tenant, operation).is_some_and(|request| self.applied.contains(&request))
     }
 
     /// Applies one request's timer operations in memory, and returns their results. None of them can fail.
@@ -104,6 +134,9 @@ impl Timers {
         for (nth, operation) in operations.iter().enumerate() {
             let at = (tenant, operation.name().clone());
             answers.push(match operation {
+                Operation::Schedule { message, .. } if self.is_repeated(tenant, operation) => {
+                    TimerResult { status: Status::Repeated, txn: Some(message.txn.clone()), set: None }
+                }
                 Operation::Schedule { message, delay, starts_at, .. } => match originals.get(&nth) {
                     None => self.schedule(at, message, *delay, *starts_at),
                     Some(original) => TimerResult {
@@ -120,6 +153,7 @@ impl Timers {
                     None => TimerResult { status: Status::Absent, txn: txn.clone(), set: None },
                 },
             });
+            self.new_requests.extend(request_of(tenant, operation).filter(|request| self.applied.insert(*request)));
         }
         answers
     }
@@ -161,14 +195,15 @@ impl Timers {
         answer(message_id, deliver_at)
     }
 
-    /// Writes the changed timers, and returns whether there were any.
+    /// Writes the changed timers and the new request ids, and returns whether there were any.
     pub async fn write(&self, tx: &mut AppendTx) -> StoreResult<bool> {
         let pending = |name: &(TenantId, TimerName)| {
             self.pending.get(name).map(|set| (&set.message, set.deliver_at, set.is_absolute))
         };
         let changes: Vec<TimerChange<'_>> = self.changed.iter().map(|name| (name.0, &name.1, pending(name))).collect();
+        tx.add_timer_requests(&self.new_requests).await?;
         if changes.is_empty() {
-            return Ok(false);
+            return Ok(!self.new_requests.is_empty());
         }
         tx.write_timers(&changes, self.now.0).await.map(|()| true)
     }

@@ -42,6 +42,8 @@ impl Delay {
             starts_at,
             unpacked_bytes: 0,
             replaces: Replaces::Own,
+            keeps_kind: false,
+            request_id: None,
         }
     }
 }

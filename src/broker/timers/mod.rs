@@ -51,12 +51,43 @@ pub enum Operation {
         unpacked_bytes: usize,
         /// Restricts which existing timers this operation may replace.
         replaces: Replaces,
+        /// If true, a one-time timer cannot replace a repeating one, nor the reverse.
+        keeps_kind: bool,
+        /// The operation does nothing if this timer was recently scheduled with the same id.
+        request_id: Option<Uuid>,
     },
     Cancel {
         name: TimerName,
         /// The transaction id that the response echoes if the timer does not exist.
         txn: Option<String>,
+        /// If given, a timer of the other kind cannot be cancelled.
+        kind: Option<Kind>,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+pub enum Kind {
+    #[strum(to_string = "a delayed job")]
+    Once,
+    #[strum(to_string = "a schedule")]
+    Repeating,
+}
+
+impl Kind {
+    pub fn of(message: &TimerMessage) -> Kind {
+        if message.repeat.is_some() { Kind::Repeating } else { Kind::Once }
+    }
+}
+
+/// An operation for one kind of timer has found a pending timer of the other kind.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{:?} names {found} of queue {:?}; delayed jobs and schedules need different names, so nothing was changed",
+    .name.key, .name.queue
+)]
+pub struct WrongKind {
+    name: TimerName,
+    found: Kind,
 }
 
 /// Which pending timers a caller may replace. This depends on the caller's access level, because replacing a timer
@@ -97,6 +128,8 @@ pub enum Status {
     Cancelled,
     /// The timer to cancel never existed or has already fired.
     Absent,
+    /// Nothing was changed, because an operation with this request id has already scheduled the timer.
+    Repeated,
     /// No timer was created for a delayed push, because it is a duplicate of the message at this offset.
     Duplicate(Offset),
 }

@@ -151,6 +151,8 @@ pub enum Refusal {
     /// The request would replace another producer's timer without permission. Only the timers endpoint can cause this.
     #[error("a timer of another producer cannot be replaced")]
     ForeignTimer,
+    #[error(transparent)]
+    TimerKind(timers::WrongKind),
     /// The request commits a batch of a stream query, and a check that applies only to stream queries failed.
     #[error(transparent)]
     Cycle(CycleRefusal),
@@ -166,6 +168,7 @@ impl Refusal {
             Refusal::Precondition(_) => "kv_precondition",
             Refusal::Duplicate { .. } => "duplicate",
             Refusal::Database(_) => "db_error",
+            Refusal::TimerKind(_) => "timer_kind_mismatch",
             _ => "ack_rejected",
         }
     }

@@ -161,6 +161,9 @@ async fn flush_once(
         verdicts.push(match state.evaluate(job)? {
             _ if timers.forbids(job.tenant, &job.timers) => Verdict::Refused(Refusal::ForeignTimer),
             Evaluation::Rejected(verdict) => verdict,
+            _ if let Some(wrong) = timers.wrong_kind(job.tenant, &job.timers) => {
+                Verdict::Refused(Refusal::TimerKind(wrong))
+            }
             _ if obstacle == Some(Obstacle::Locked) => Verdict::Busy,
             _ if obstacle == Some(Obstacle::Ended) => Verdict::Refused(Refusal::InvalidLease),
             Evaluation::Valid(effects) => {

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::schemas;
 use crate::broker::messages::headers::Headers;
 use crate::broker::timers::repeat::Repeat;
-use crate::broker::timers::{Operation, Replaces, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
+use crate::broker::timers::{Kind, Operation, Replaces, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
 use crate::config::TimersConfig;
 use crate::http::fields::{Field, fields};
 use crate::http::json;
@@ -49,7 +49,7 @@ const NOT_INPUTS: [&str; 13] = [
 fields! {
     struct Fields, check = check_key;
     op: "op", queue: "queue", timer_key: "timerKey", delay_ms: "delayMs", deliver_at: "deliverAt", repeat: "repeat",
-    txn: "txn", partition: "partition", headers: "headers",
+    txn: "txn", partition: "partition", headers: "headers", kind: "kind", request_id: "requestId",
     payload: "payload", payload_zstd: "payloadZstd", encrypted: "encrypted", dry_run: "dryRun", before: "before",
 }
 
@@ -119,9 +119,10 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         return Err(bad("op must be schedule, reschedule or cancel".into()));
     }
     let name = name(text(fields.queue, "queue")?, text(fields.timer_key, "timerKey")?)?;
+    let kind = kind(fields)?;
     if op == "cancel" {
         let txn = fields.txn.non_null().map(|_| text(fields.txn, "txn")).transpose()?;
-        return Ok(Operation::Cancel { name, txn });
+        return Ok(Operation::Cancel { name, txn, kind });
     }
     let repeat = repeat(fields)?;
     let (starts_at, delay) = due(fields, repeat.is_some(), limits)?;
@@ -143,7 +144,28 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         headers: headers.map_err(|error| bad(error.to_string()))?.map(Headers::into_string),
         deduplicates: false,
     };
-    Ok(Operation::Schedule { name, message, delay, starts_at, unpacked_bytes, replaces: Replaces::Any })
+    if kind.is_some_and(|kind| kind != Kind::of(&message)) {
+        return Err(bad("kind must be repeating for a timer with repeat, and once for any other".into()));
+    }
+    let (replaces, keeps_kind, request_id) = (Replaces::Any, kind.is_some(), request_id(fields)?);
+    Ok(Operation::Schedule { name, message, delay, starts_at, unpacked_bytes, replaces, keeps_kind, request_id })
+}
+
+fn kind(fields: &Fields<'_>) -> Result<Option<Kind>, Refused> {
+    match fields.kind.text().as_deref() {
+        _ if fields.kind.non_null().is_none() => Ok(None),
+        Some("once") => Ok(Some(Kind::Once)),
+        Some("repeating") => Ok(Some(Kind::Repeating)),
+        _ => Err(bad("kind must be once or repeating".into())),
+    }
+}
+
+fn request_id(fields: &Fields<'_>) -> Result<Option<Uuid>, Refused> {
+    if fields.request_id.non_null().is_none() {
+        return Ok(None);
+    }
+    let id = fields.request_id.text().and_then(|text| Uuid::try_parse(&text).ok());
+    id.map(Some).ok_or_else(|| bad("requestId must be a UUID".into()))
 }
 
 /// Returns the time from which the timer's delay counts, and that delay. Only a repeating timer may have none.
@@ -219,6 +241,10 @@ mod tests {
             (r#""delayMs":-1.5,"partition":"p","x":1"#, ""),
             (r#""repeat":{"everySeconds":5}"#, ""),
             (r#""repeat":{"everySeconds":5,"at":1}"#, BAD),
+            (r#""delayMs":1,"kind":"once","requestId":null"#, ""),
+            (r#""delayMs":1,"kind":"repeating""#, BAD),
+            (r#""delayMs":1,"kind":true"#, BAD),
+            (r#""delayMs":1,"requestId":"7""#, BAD),
             (r#""delayMs":1e12"#, TOO_FAR),
             (r#""delayMs":"1""#, BAD),
             (r#""delaySeconds":1"#, BAD),

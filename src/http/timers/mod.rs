@@ -180,7 +180,7 @@ pub async fn cancel(
     let txn = query.text("txn").map(str::to_owned);
     let name = name(queue, key).map_err(refuse)?;
     let held = state.memory.take(Purpose::Request, 1024).await.map_err(fail)?;
-    let (results, _) = execute(&state, caller, None, vec![Operation::Cancel { name, txn }], held).await?;
+    let (results, _) = execute(&state, caller, None, vec![Operation::Cancel { name, txn, kind: None }], held).await?;
     Ok(Json(results.into_iter().next()).into_response())
 }
 
@@ -291,6 +291,9 @@ async fn execute(
     let outcomes = match broker.change_timers(&state_ops, producer).await {
         Ok(Ok(outcomes)) => outcomes,
         Ok(Err(transaction::Refusal::ForeignTimer)) => return Err(Refusal::Forbidden.into_response()),
+        Ok(Err(refusal @ transaction::Refusal::TimerKind(_))) => {
+            return Err(refuse(Refused { reason: refusal.reason(), detail: refusal.to_string() }));
+        }
         Ok(Err(refusal)) => return Err(fail(BrokerError::Failed(refusal.to_string()))),
         Err(error) => return Err(fail(error)),
     };

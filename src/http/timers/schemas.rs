@@ -34,6 +34,8 @@ const NAME: Schema = component(
     ],
 );
 
+const KIND: Schema = words(&["once", "repeating"]);
+
 const SCHEDULE: Schema = component(
     "TimerSchedule",
     "Schedules a message, and replaces a pending timer of the same name.",
@@ -61,6 +63,16 @@ const SCHEDULE: Schema = component(
         ),
         optional("headers", HEADERS, "Headers of the message; never encrypted"),
         optional("repeat", REPEAT, ""),
+        optional(
+            "kind",
+            KIND,
+            "Kind of this timer. If given, the request fails rather than replace a timer of the other kind",
+        ),
+        optional(
+            "requestId",
+            TEXT,
+            "UUID by which the broker recognises a repetition of this operation for ten minutes",
+        ),
     ],
 );
 
@@ -71,6 +83,7 @@ pub const CANCEL: Schema = component(
         required("op", words(&["cancel"]), ""),
         fields_of(NAME),
         optional("txn", TEXT, "Transaction id to echo in the result if the timer does not exist"),
+        optional("kind", KIND, "If given, the request fails rather than cancel a timer of the other kind"),
     ],
 );
 
@@ -89,8 +102,8 @@ pub const RESULT: Schema = component(
         required("ok", BOOLEAN, "False if the status is `absent`"),
         required(
             "status",
-            words(&["scheduled", "rescheduled", "cancelled", "absent"]),
-            "`absent` means that the timer to cancel does not exist. It may have fired",
+            words(&["scheduled", "rescheduled", "repeated", "cancelled", "absent"]),
+            "`absent` means that the timer to cancel does not exist. It may have fired. `repeated` means that the `requestId` is known",
         ),
         fields_of(NAME),
         optional("txn", TEXT, "Transaction id of the message"),

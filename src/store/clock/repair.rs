@@ -107,6 +107,7 @@ pub const STORED_TIMES: &[StoredTime] = &[
     StoredTime::internal("brokers", "last_seen", "last_seen = now()"),
     StoredTime::internal("send_keys", "sent_at", "sent_at = now()")
         .only_if("r.is_trusted AND (SELECT NOT fenced FROM queen.queues WHERE id = queue_id)"),
+    StoredTime::internal("timer_requests", "accepted_at", "accepted_at = now()"),
     StoredTime::internal("broker_words", "said_at", "said_at = now()"),
     // A broker holds a job for 15 seconds, and pauses the deletion of hashes for 10 minutes.
     StoredTime::internal("letter_jobs", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")

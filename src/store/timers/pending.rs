@@ -25,7 +25,9 @@ macro_rules! pending_timers {
                  coalesce(transaction_id::text, message_id::text) COLLATE \"default\", message_id, NULL::text, false, false, false, \
                  deliver_at, 0, NULL::text, coalesce((SELECT created_at",
             $crate::store::names::row_named!(timers, "c"),
-            "), staged_at), staged_at, NULL::text, headers, transaction_id IS NOT NULL, convert_to(payload, 'UTF8'), \
+            "), staged_at), staged_at, NULL::text, headers,",
+            $crate::store::timers::staged_deduplicates!("c"),
+            ", convert_to(payload, 'UTF8'), \
                  octet_length(payload) \
                FROM queen.staged_timers c WHERE ", $which, " AND deliver_at IS NOT NULL \
                  AND (SELECT true FROM queen.staged_timers s \

@@ -125,6 +125,27 @@ async fn a_role_reaches_the_queues_of_its_tenant_only() {
     theirs.goes(&broker.db).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_must_belong_to_the_tenant_of_the_role() {
+    let db = Database::migrated().await;
+    let (store, mut role) = (db.store().await, Role::new(&db).await);
+    let [own, other] = [(); 2].map(|()| uuid::Uuid::new_v4().to_string());
+    run(&db, &format!("CALL queen.grant_push('{}', '{own}')", role.name)).await;
+    for (claim, client, is_refused) in [
+        (None, json!({ "tenant": own.to_uppercase() }), false),
+        (None, json!({ "tenant": other }), true),
+        (Some("org.id"), json!({ "claims": { "org.id": own, "sub": other } }), false),
+        (Some("sub"), json!({ "claims": { "org.id": own, "sub": other } }), true),
+        (Some("sub"), json!({ "tenant": own, "claims": { "sub": other } }), true),
+        (None, json!({ "claims": { "sub": other } }), false),
+    ] {
+        store.publish_tenant_claim(claim).await.unwrap();
+        let code = role.refused(&format!("SELECT queen.require_tenant('{client}')")).await;
+        assert_eq!(code.as_deref(), is_refused.then_some("42501"), "{claim:?} {client}");
+    }
+    role.goes(&db).await;
+}
+
 /// Applications call these. What is here stays: new things come as options, or under new names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_functions_are_those_of_version_1() {

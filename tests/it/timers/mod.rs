@@ -7,7 +7,9 @@ mod declaring;
 mod firing;
 mod headers;
 mod kills;
+mod kinds;
 mod pushes;
+mod requests;
 
 use std::time::{Duration, Instant};
 

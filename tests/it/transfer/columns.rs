@@ -14,7 +14,7 @@ const LEFT_OUT: &str = "group_uses older_seeks problems unread_expiries queue_in
     loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \
     retention_queues retention_rechecks settled_partitions spool_hashes spool_marks spool_positions spools staged_acks \
     staged_letters stats stream_removals suspect_leases system_state tenant_arrivals tenant_roles tenant_states timer_counts trace_names \
-    erasures former_partitions trace_totals traces turns undrained_spools";
+    timer_requests erasures former_partitions trace_totals traces turns undrained_spools";
 
 #[tokio::test]
 async fn every_table_and_column_has_been_considered() {

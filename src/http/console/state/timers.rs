@@ -162,8 +162,10 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
 
 pub async fn cancel(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let name = name_in(&submitted(&body)?)?;
-    let state_ops =
-        Arc::new(StateOperations { kv: Vec::new(), timers: vec![Operation::Cancel { name: name.clone(), txn: None }] });
+    let state_ops = Arc::new(StateOperations {
+        kv: Vec::new(),
+        timers: vec![Operation::Cancel { name: name.clone(), txn: None, kind: None }],
+    });
     let producer = Producer { tenant: visitor.caller.tenant, sub: None, held: &body.held };
     let notice = match state.broker()?.change_timers(&state_ops, producer).await?.as_deref() {
         Ok([answer]) if answer.status == Status::Cancelled => outcome(Health::Ok, "The timer was cancelled."),

@@ -71,15 +71,18 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.push_many FROM PUBLIC;
 
--- Cancels a timer or a delayed message when the caller's transaction commits. It returns nothing, because the timer can still fire, or be
+-- Cancels a one-time timer or a delayed message when the caller's transaction commits. It returns nothing, because the timer can still fire, or be
 -- scheduled again, before the caller commits.
 CREATE OR REPLACE FUNCTION queen.cancel_timer(queue text, timer_key text)
 RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    owner uuid := queen.caller_tenant();
 BEGIN
     IF coalesce(octet_length(timer_key), 0) NOT BETWEEN 1 AND 512 THEN
         PERFORM queen.refuse_value('timer_key must have 1 to 512 bytes');
     END IF;
-    INSERT INTO queen.staged_timers (tenant, queue, key) VALUES (queen.caller_tenant(), queue, timer_key);
+    PERFORM queen.refuse_schedule(owner, queue, timer_key);
+    INSERT INTO queen.staged_timers (tenant, queue, key) VALUES (owner, queue, timer_key);
     PERFORM queen.ring();
 END $$;
 REVOKE ALL ON FUNCTION queen.cancel_timer FROM PUBLIC;
@@ -116,6 +119,7 @@ BEGIN
         ELSIF cardinality(payloads) > 1 THEN
             PERFORM queen.refuse_value('options.timerKey names a single message; call queen.push for each');
         END IF;
+        PERFORM queen.refuse_schedule(owner, queue, timer_key);
     END IF;
     IF coalesce(cardinality(payloads), cardinality(partitions), cardinality(transaction_ids), 0) = 0 THEN
         RETURN 0;
@@ -135,7 +139,8 @@ BEGIN
                                    CASE WHEN options ->> 'delayMs' IS NULL THEN 'deliverAt' ELSE 'delayMs' END);
         due_at := called_at + ceil(delay_ms * 1000)::float8 * interval '1 microsecond';
         -- The messages of one call are due a microsecond apart, which keeps their order. Generated keys sort by due time, because a
-        -- listing applies staged timers in key order, and those that it applies can fire before the others are applied.
+        -- listing applies staged timers in key order, and those that it applies can fire before the others are applied. Brokers
+        -- deduplicate only the timers whose keys have this form (`staged_deduplicates` in src/store/timers.rs).
         INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, is_absolute, partition, transaction_id, payload, headers)
         SELECT owner, push_with_options.queue,
             coalesce(timer_key, 'push-' || to_char(d.at AT TIME ZONE INTERVAL '0', 'YYYYMMDDHH24MISSUS') || '-' || gen_random_uuid()),

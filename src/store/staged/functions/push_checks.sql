@@ -182,6 +182,21 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.admit_timers FROM PUBLIC;
 
+-- Raises if this key names a repeating timer, which a delayed message must not replace or cancel. The lookup is that of `row_named` in
+-- src/store/names.rs.
+CREATE OR REPLACE FUNCTION queen.refuse_schedule(owner uuid, queue_name text, timer_key text) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF (SELECT repeat IS NOT NULL FROM queen.timers WHERE tenant = owner AND queue = queue_name AND key = timer_key
+          AND row_id > coalesce((SELECT row_id FROM queen.deleted_names
+                                 WHERE (tenant, kind, scope, key) = (owner, 'timers', queue_name, timer_key) ORDER BY row_id DESC LIMIT 1), -1)
+        ORDER BY row_id DESC LIMIT 1) THEN
+        RAISE EXCEPTION '"%" names a schedule of queue "%"; delayed jobs and schedules need different names', timer_key, queue_name
+            USING ERRCODE = 'wrong_object_type', HINT = 'Choose another key. A schedule can be changed only over HTTP.';
+    END IF;
+END $$;
+REVOKE ALL ON FUNCTION queen.refuse_schedule FROM PUBLIC;
+
 -- Returns the limits on timers that the brokers have stored in system_state, or their defaults.
 CREATE OR REPLACE FUNCTION queen.timer_limits() RETURNS jsonb
 LANGUAGE plpgsql STABLE AS $$

@@ -1,4 +1,4 @@
--- The roles that may use the SQL interface, and their tenants. Applications may call the first three functions.
+-- The roles that may use the SQL interface, and their tenants. Applications may call the first four functions.
 
 -- Returns the version of the functions that applications call.
 CREATE OR REPLACE FUNCTION queen.interface_version() RETURNS int LANGUAGE sql IMMUTABLE PARALLEL SAFE RETURN 1;
@@ -28,6 +28,26 @@ BEGIN
         'queen.ack(text, text, text, boolean, bigint, text, text), queen.ack_offset TO %s', role);
 END $$;
 REVOKE ALL ON PROCEDURE queen.grant_ack FROM PUBLIC;
+
+-- Returns true, or raises if the session's role belongs to another tenant than a client does. `client` has that client's header
+-- x-queen-tenant as "tenant", and its token's "claims" by their dotted paths. Either may be missing.
+CREATE OR REPLACE FUNCTION queen.require_tenant(client jsonb) RETURNS boolean
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    own text := queen.caller_tenant();
+    named text;
+BEGIN
+    FOREACH named IN ARRAY ARRAY[client ->> 'tenant',
+        client -> 'claims' ->> (SELECT s.value ->> 'name' FROM queen.system_state s WHERE s.key = 'tenant_claim')]
+    LOOP
+        IF lower(named COLLATE "C") <> own THEN
+            RAISE EXCEPTION 'the client acts for tenant %, but role "%" belongs to tenant %', left(named, 80), session_user, own
+                USING ERRCODE = 'insufficient_privilege', HINT = 'Connect with a role of the client''s tenant. queen.grant_push assigns one.';
+        END IF;
+    END LOOP;
+    RETURN true;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.require_tenant TO PUBLIC;
 
 -- Returns the tenant of the role that logged in to this session.
 CREATE OR REPLACE FUNCTION queen.caller_tenant() RETURNS uuid
