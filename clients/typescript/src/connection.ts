@@ -59,6 +59,8 @@ export interface Driver {
   name: string;
   /** The object is never meant for autocommit, but its library still runs statements after the transaction has ended. */
   isTransaction?: boolean;
+  /** Whether a statement that starts now needs no check, because it runs in a transaction or the library refuses it. */
+  isSafe?: () => boolean;
   /** The statement must use each parameter once and in order, because Knex and Prisma 8 do not number them. */
   execute: (sql: string, values: string[]) => unknown;
 }
@@ -67,34 +69,37 @@ export const SUPPORTED =
   "connection must be a client of pg 8, or a transaction of postgres 3 or 4, Drizzle 0.45, Knex 3, Kysely 0.28 or 0.29, " +
   "Prisma 7 or 8, Sequelize 6 or TypeORM 1; for any other library, pass an adapter { query(text, values) } that resolves with the rows";
 const PARAMETER = /\$\d+/g;
+const always = () => true;
 
 export function driverFor(connection: Connection): Driver {
   // A pool would run the statement on any connection, where it would commit even if the caller rolls back.
   if (isPool(connection)) throw new TypeError("connection is a pool; pass the client that runs your transaction");
   if (has<PrismaTransaction>(connection, "$queryRawUnsafe")) {
-    return { name: "a transaction of Prisma 7", execute: (sql, values) => connection.$queryRawUnsafe(sql, ...values) };
+    return { name: "a transaction of Prisma 7", isSafe: always, execute: (sql, values) => connection.$queryRawUnsafe(sql, ...values) };
   }
   const raw = field(connection, "raw");
   if (has<Prisma8Raw>(raw, "sql") && has<Prisma8Transaction>(connection, "query")) {
     const plan = (sql: string, values: string[]) => raw.sql(sql.split(PARAMETER), ...values).returnsRow({ receipt: "pg/text@1" }).build();
-    return { name: "a transaction of Prisma 8", execute: (sql, values) => connection.query(plan(sql, values)) };
+    return { name: "a transaction of Prisma 8", isSafe: always, execute: (sql, values) => connection.query(plan(sql, values)) };
   }
   if (has<PostgresTransaction>(connection, "unsafe")) {
     const execute: Driver["execute"] = (sql, values) => connection.unsafe(sql, values);
-    return { name: "a transaction of postgres", execute };
+    return { name: "a transaction of postgres", isTransaction: has(connection, "savepoint"), execute };
   }
   if (has(connection, "query")) {
-    return { name: "query(text, values)", execute: (sql, values) => (connection as Queryable).query(sql, values) };
+    const execute: Driver["execute"] = (sql, values) => (connection as Queryable).query(sql, values);
+    return { name: "query(text, values)", isSafe: () => isIdleInTransaction(connection), execute };
   }
   if (has<KnexTransaction>(connection, "raw", "isCompleted")) {
-    return { name: "a transaction of Knex", execute: (sql, values) => connection.raw(sql.replace(PARAMETER, "?"), values) };
+    const execute: Driver["execute"] = (sql, values) => connection.raw(sql.replace(PARAMETER, "?"), values);
+    return { name: "a transaction of Knex", isSafe: always, execute };
   }
   if (has<KyselyTransaction>(connection, "executeQuery")) {
     const execute: Driver["execute"] = (sql, parameters) => {
       const query = { kind: "RawNode", sqlFragments: [sql], parameters: [] };
       return connection.executeQuery({ sql, parameters, query, queryId: { queryId: "regent" } });
     };
-    return { name: "a transaction of Kysely", execute };
+    return { name: "a transaction of Kysely", isTransaction: connection.isTransaction, execute };
   }
   if (has<DrizzleTransaction>(connection, "execute", "rollback")) {
     const execute: Driver["execute"] = (sql, params) =>
@@ -105,9 +110,16 @@ export function driverFor(connection: Connection): Driver {
   if (has(connection, "afterCommit") && has<{ query(sql: string, options: object): Promise<unknown> }>(sequelize, "query")) {
     // `prependSearchPath` would add a second statement, which PostgreSQL refuses beside parameters.
     const options = { transaction: connection, supportsSearchPath: false };
-    return { name: "a transaction of Sequelize", execute: (sql, bind) => sequelize.query(sql, { ...options, bind }) };
+    const execute: Driver["execute"] = (sql, bind) => sequelize.query(sql, { ...options, bind });
+    return { name: "a transaction of Sequelize", isSafe: always, execute };
   }
   throw new TypeError(SUPPORTED);
+}
+
+/** Recent releases of `pg` report PostgreSQL's own status. It is outdated while another statement, such as a rollback, is under way. */
+function isIdleInTransaction(client: unknown): boolean {
+  const isIdle = field(client, "readyForQuery") === true;
+  return isIdle && has<{ getTransactionStatus(): unknown }>(client, "getTransactionStatus") && client.getTransactionStatus() === "T";
 }
 
 const POOLS: Record<string, (candidate: unknown) => boolean> = {

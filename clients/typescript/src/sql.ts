@@ -25,7 +25,7 @@ const ACK_AFTER = `SELECT CASE
   FROM (SELECT nullif($5::text, '')::xid8, $6::text, current_setting('regent_client.acks', true)) given (earlier, earlier_mark, marks)`;
 
 export async function pushInTransaction(evaluate: Evaluate, messages: Message[]): Promise<void> {
-  await evaluate(...pushStatement(messages));
+  await evaluate(...pushStatement(messages), { checksTenant: true });
 }
 
 function pushStatement(messages: Message[]): [string, string[]] {
@@ -41,7 +41,7 @@ function pushStatement(messages: Message[]): [string, string[]] {
 }
 
 export async function cancelInTransaction(evaluate: Evaluate, queue: string, key: string): Promise<void> {
-  await evaluate(CANCEL, [queue, key]);
+  await evaluate(CANCEL, [queue, key], { checksTenant: true });
 }
 
 export async function ackInTransaction(evaluate: Evaluate, { leaseId, partitionId, offset }: Delivery): Promise<void> {

@@ -1,6 +1,7 @@
 """Pushes, cancellations and acks on the application's own connection."""
 
 import asyncio
+import base64
 import contextlib
 import dataclasses
 import enum
@@ -14,8 +15,10 @@ import psycopg2.extras
 import sqlalchemy
 import sqlmodel
 import sqlmodel.ext.asyncio.session
+import transaction as zope_transaction
+import zope.sqlalchemy
 from bench import admin, equal, logged, raises, result, trial, until
-from regent_client import TransactionError
+from regent_client import RequestError, TransactionError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 URL = os.environ["DATABASE_URL"]
@@ -120,7 +123,7 @@ def a_late_ack_or_cancellation_is_refused_after_a_rollback(t):
 @trial
 def a_repeated_statement_keeps_its_place(t):
     async def push():
-        async with connect("async psycopg") as connection:
+        async with connect("async psycopg", autocommit=True) as connection, connection.transaction():
             ways = [(other, connection), (t.queue, connection), (t.queue, connection.cursor()), (other, connection), (t.queue, connection)]
             await asyncio.gather(*(queue.push(number, connection=through) for number, (queue, through) in enumerate(ways)))
 
@@ -130,6 +133,84 @@ def a_repeated_statement_keeps_its_place(t):
         t.connect(require_transaction=True)
         t.call(push())
         equal([job.data for job in stored(t, 5)], [*range(5)])
+
+
+@trial
+def a_push_stays_ahead_of_a_savepoint(t):
+    async def undo(connection, push):
+        await connection.execute("SAVEPOINT step")
+        await push
+        await connection.execute("ROLLBACK TO step")
+
+    async def push():
+        async with connect("async psycopg") as connection:
+            task = asyncio.create_task(t.queue.push("kept", connection=connection))
+            await asyncio.gather(task, undo(connection, task))
+
+    if not t.blocking:
+        t.connect(require_transaction=True)
+        t.call(push())
+        equal([job.data for job in stored(t, 0)], ["kept"])
+
+
+@trial
+def a_transaction_manager_commits_a_push_that_is_the_only_write(t):
+    if not t.blocking:
+        return
+    engine, manager = sqlalchemy.create_engine(SQLALCHEMY_URL, poolclass=sqlalchemy.NullPool), zope_transaction.TransactionManager(True)
+    sessions = sqlalchemy.orm.scoped_session(sqlalchemy.orm.sessionmaker(engine))
+    zope.sqlalchemy.register(sessions, transaction_manager=manager)
+    ways = {"scoped": lambda: sessions, "session": sessions, "connection": sessions.connection}
+    for name, connection in ways.items():
+        with manager:
+            t.queue.push(name, connection=connection())
+    equal([job.data for job in stored(t, 0)], [*ways])
+
+
+@trial
+def the_role_must_belong_to_the_clients_tenant(t):
+    async def change(library):
+        async with connect(library) as connection:
+            await result(t.queue.push(library, connection=connection))
+            await result(t.queue.cancel("key", connection=connection))
+
+    own, other = "00000000-0000-0000-0000-000000000001", str(uuid.uuid4())
+    for library in libraries(t.blocking):
+        t.connect(headers={"x-queen-tenant": other})
+        with raises(Exception, f"acts for tenant {other}"):
+            t.call(change(library))
+        t.connect(headers={"x-queen-tenant": own})
+        t.call(change(library))
+    equal([job.data for job in stored(t, 0)], libraries(t.blocking))
+
+    if t.blocking:
+        claims = base64.urlsafe_b64encode(json.dumps({"app": {"org": other}}).encode()).rstrip(b"=").decode()
+        t.connect(token=lambda: f"e30.{claims}.x")
+        # The brokers of these trials have no tenant claim, and the rollback keeps this one from the other trials.
+        with psycopg.connect(URL) as connection, raises(psycopg.Error, f"acts for tenant {other}"):
+            with connection.transaction(force_rollback=True):
+                connection.execute("""INSERT INTO queen.system_state (key, value) VALUES ('tenant_claim', '{"name": "app.org"}')""")
+                t.queue.cancel("key", connection=connection)
+
+
+@trial
+def a_key_and_a_schedule_never_change_each_others_timer(t):
+    async def in_transaction(change):
+        async with t.transaction() as connection:
+            await result(change(connection))
+
+    t.call(t.queue.schedule("report", "0 3 1 1 *", "yearly"))
+    t.call(t.queue.push(1, key="trial", delay=3600))
+    for change in (lambda on: t.queue.push(1, key="report", delay=0, connection=on), lambda on: t.queue.cancel("report", connection=on)):
+        with raises(RequestError, "names a schedule"):
+            t.call(change(None))
+        with raises(psycopg.Error, "names a schedule"):
+            t.call(in_transaction(change))
+    for change in (lambda: t.queue.schedule("trial", "0 3 1 1 *", "yearly"), lambda: t.queue.unschedule("trial")):
+        with raises(RequestError, "names a delayed job"):
+            t.call(change())
+    rows = admin.request("GET", f"/api/v1/timers/{t.name}")["rows"]
+    equal([(row["timerKey"], "repeat" in row) for row in rows], [("report", True), ("trial", False)])
 
 
 @trial

@@ -40,10 +40,9 @@ describe("receipts", { concurrency: true }, () => {
     await assert.rejects(s.queue.push(1, { connection }), /as query\(text, values\).*trim.*Prisma 7 or 8.*adapter/);
   });
 
-  onBothKinds("with requireTransaction, a connection without a transaction changes nothing", async (s) => {
+  onBothKinds("a connection without a transaction changes nothing", async (s) => {
     const [client, reasons] = [await pool.connect(), []];
     s.t.after(() => client.release());
-    s.connect({ requireTransaction: true });
     await s.queue.push(0, { key: "kept", ...HOUR });
     for (const run of statements(s, client)) await assert.rejects(run, { name: "TransactionError", reason: "no_transaction" });
     await s.push("a1", "a2");
@@ -53,22 +52,72 @@ describe("receipts", { concurrency: true }, () => {
     assert.deepEqual([reasons, (await timers(s)).length], [["no_transaction"], 1]);
   });
 
-  scenario("without requireTransaction, a connection may commit each statement", async (s) => {
+  scenario("with requireTransaction: false, a connection may commit each statement", async (s) => {
+    s.connect({ requireTransaction: false });
     const client = await pool.connect();
     await s.queue.push(1, { connection: client }).finally(() => client.release());
     assert.equal((await s.receive(1)).length, 1);
   });
 
-  scenario("with requireTransaction, concurrent pushes keep their order, and none is repeated after a write", async (s) => {
-    let count = 0;
-    s.connect({ requireTransaction: true });
-    await transaction(async (client) => {
-      const connection = { query: (text, values) => ++count && client.query(text, values) };
-      const pushAll = (...numbers) => Promise.all(numbers.map((data) => s.queue.push(data, { connection })));
-      await pushAll(1, 2, 3);
-      count = 0;
-      await pushAll(4, 5);
-    });
-    assert.deepEqual([(await s.receive(5)).map((job) => job.data), count], [[1, 2, 3, 4, 5], 2]);
+  scenario("an adapter without rows learns that its transaction has ended", async (s) => {
+    const client = await pool.connect();
+    s.t.after(() => client.release());
+    const connection = { query: async (text, values) => void (await client.query(text, values)) };
+    await assert.rejects(s.queue.push(1, { connection }), { reason: "no_transaction" });
   });
+
+  scenario("a push behind a rollback that is still under way fails", async (s) => {
+    const client = await pool.connect();
+    s.t.after(() => client.release());
+    await client.query("BEGIN");
+    await Promise.all([client.query("ROLLBACK"), assert.rejects(s.queue.push(1, { connection: client }), { reason: "no_transaction" })]);
+  });
+
+  for (const [name, adapt] of Object.entries({ pg: (client) => client, adapter: (client) => ({ query: client.query.bind(client) }) })) {
+    scenario(`${name}: pushes that are not awaited keep their place before a savepoint and the commit`, async (s) => {
+      const pushes = [];
+      await transaction(async (client) => {
+        const push = (data) => pushes.push(s.queue.push(data, { connection: adapt(client) }));
+        [1, 2].forEach(push);
+        await client.query("SAVEPOINT step");
+        await Promise.all(pushes);
+        await client.query("ROLLBACK TO step");
+        [3, 4].forEach(push);
+      });
+      await Promise.all(pushes);
+      assert.deepEqual((await s.receive(4)).map((job) => job.data), [1, 2, 3, 4]);
+    });
+  }
+
+  scenario("an idle client of pg needs no further statement for the check", async (s) => {
+    await transaction(async (connection) => {
+      const { mock } = s.t.mock.method(connection, "query");
+      await s.queue.push(1, { connection }).finally(() => mock.restore());
+      assert.equal(mock.callCount(), 1);
+    });
+  });
+});
+
+describe("tenants", { concurrency: true }, () => {
+  const [OWN, OTHER] = ["00000000-0000-0000-0000-000000000001", "7c9e6679-7425-40de-944b-e07fc1f90ae7"];
+  const token = (org) => `e30.${Buffer.from(JSON.stringify({ jti: OTHER, app: { org } })).toString("base64url")}.x`;
+  const ways = {
+    header: (tenant) => ({ headers: { "X-Queen-Tenant": tenant } }),
+    token: (tenant) => ({ token: token(tenant) }),
+    "token function": (tenant) => ({ token: () => token(tenant) }),
+    "asynchronous token function": (tenant) => ({ token: async () => token(tenant) }),
+  };
+  for (const [name, options] of Object.entries(ways)) {
+    scenario(`the role must belong to the tenant of the ${name}`, async (s) => {
+      // The brokers of these tests have no tenant claim, and the rollback keeps this one from the other tests.
+      const run = (index) => async (client) => {
+        await client.query(`INSERT INTO queen.system_state (key, value) VALUES ('tenant_claim', '{"name": "app.org"}')`);
+        await statements(s, client)[index]();
+      };
+      s.connect(options(OTHER));
+      for (const index of [0, 1, 2]) await assert.rejects(transaction(run(index), "ROLLBACK"), /acts for tenant 7c9e/);
+      s.connect(options(OWN));
+      for (const index of [0, 1, 2]) await transaction(run(index), "ROLLBACK");
+    });
+  }
 });

@@ -35,7 +35,27 @@ describe("later jobs", { concurrency: true }, () => {
       assert.ok(jobs.every((job) => job.createdAt >= runAt));
       assert.deepEqual(await timers(s), []);
     });
+
+    scenario(`a job's key and a schedule's name never change each other's timer ${path}`, async (s) => {
+      await s.queue.schedule("report", "0 3 1 1 *", "yearly");
+      await within((connection) => s.queue.push(1, { key: "trial", ...HOUR, connection }));
+      await assert.rejects(within((connection) => s.queue.push(1, { key: "report", ...HOUR, connection })), /names a schedule/);
+      await assert.rejects(within((connection) => s.queue.cancel("report", { connection })), /names a schedule/);
+      await assert.rejects(s.queue.schedule("trial", "0 3 1 1 *", "yearly"), /names a delayed job/);
+      await assert.rejects(s.queue.unschedule("trial"), /names a delayed job/);
+      assert.deepEqual((await timers(s)).map((timer) => [timer.timerKey, "repeat" in timer]), [["report", true], ["trial", false]]);
+    });
   }
+
+  scenario("a repeated request does not double a keyed job, but a second call with its id counts", async (s) => {
+    await s.proxy();
+    const push = () => s.queue.push(1, { id: "same", key: "k", delayMs: 0 });
+    await push();
+    await s.until(async () => (await timers(s)).length === 0);
+    const { results } = await admin.request("POST", "/api/v1/timers", s.seen("timers")[0].body);
+    await push();
+    assert.deepEqual([results[0].status, (await s.receive(2)).length], ["repeated", 2]);
+  });
 
   scenario("the last of concurrent pushes with one key wins, even if the first is retried", async (s) => {
     await s.proxy(() => s.requests.length === 1 && [502, ""]);

@@ -57,11 +57,10 @@ export function ormScenarios(name, transact, pools) {
 }
 
 /** No other test may use the library's pool meanwhile, because the late statements would join that test's transaction. */
-export function lateStatementsScenario(name, transact, options = {}) {
+export function lateStatementsScenario(name, transact) {
   scenario(`${name}: after a rollback, a late push and a late ack fail`, async (s) => {
     const outcomes = [];
     let ended;
-    s.connect(options);
     await assert.rejects(transact(async (connection) => (ended = connection) && assert.fail("roll back")), /roll back/);
     await s.push("a");
     const handler = async (job) => {

@@ -26,7 +26,7 @@ describe("transactions that have ended", { concurrency: true }, () => {
   const ownPool = () => new pg.Pool({ connectionString: url, allowExitOnIdle: true });
   const ownSql = postgres(url);
   after(() => ownSql.end());
-  lateStatementsScenario("postgres", (body) => sql.begin(body), { requireTransaction: true });
+  lateStatementsScenario("postgres", (body) => sql.begin(body));
   lateStatementsScenario("Drizzle on pg", (body) => drizzle(ownPool()).transaction(body));
   lateStatementsScenario("Drizzle on postgres", (body) => drizzleOnPostgres(ownSql).transaction(body));
   scenario("Drizzle: a late push fails although an earlier one passed the check", async (s) => {
@@ -74,6 +74,14 @@ describe("ORMs", { concurrency: 8 }, () => {
     await kysely.transaction().execute(async (tx) => push(2, tx));
     await Promise.all(pushes);
     assert.deepEqual((await s.receive(2)).map((job) => job.data), [1, 2]);
+  });
+  scenario("every library can carry the check of the tenant", async (s) => {
+    s.connect({ headers: { "x-queen-tenant": "7c9e6679-7425-40de-944b-e07fc1f90ae7" } });
+    const push = (connection) => s.queue.push(1, { connection });
+    const isRefusal = (error) => /acts for tenant/.test((error.cause ?? error).message);
+    for (const db of [drizzle(pool), knex, sequelize, typeorm]) await assert.rejects(db.transaction(push), isRefusal);
+    await assert.rejects(sql.begin(push), isRefusal);
+    await assert.rejects(kysely.transaction().execute(push), isRefusal);
   });
   ormScenarios("Knex", (body, isolationLevel) => knex.transaction(body, { isolationLevel }), [knex]);
   ormScenarios("Kysely", (body, level) => kysely.transaction().setIsolationLevel(level).execute(body), [kysely]);

@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import inspect
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -37,6 +38,29 @@ async def first_row_async(connection: Any, sql: str, values: list[str]) -> Any:
     with _as_tuples(source := _source(await connection.execute(*_arguments(connection, sql, values)), connection)):
         row = _fetch(source)
         return await row if inspect.isawaitable(row) else row
+
+
+def begins_transactions(connection: Any) -> bool:
+    """Whether the library is known to run every statement in a transaction."""
+    return _comes_from("psycopg", connection) and getattr(getattr(connection, "connection", connection), "autocommit", True) is False
+
+
+def report_write(connection: Any) -> None:
+    """zope.sqlalchemy, which Pyramid uses, rolls back a session in which it has seen no write."""
+    manager = sys.modules.get("zope.sqlalchemy.datamanager")
+    if manager is None or not _comes_from("sqlalchemy", connection):
+        return
+    session = connection() if hasattr(connection, "registry") and callable(connection) else connection
+    session = getattr(session, "sync_session", session)
+    # `mark_changed` would take over a session that is not managed yet, and no public call tells those apart.
+    managed = manager._SESSION_STATE
+    if session in managed:
+        manager.mark_changed(session)
+    elif isinstance(session, importlib.import_module("sqlalchemy").Connection):
+        # The result of `session.connection()` has no reference to its session.
+        for owner in filter(None, (reference() for reference in managed.keyrefs())):
+            if connection in getattr(owner.get_transaction(), "_connections", ()):
+                manager.mark_changed(owner)
 
 
 def _check(connection: object) -> None:

@@ -106,7 +106,8 @@ def without_wait(headers: Mapping[str, str]) -> Mapping[str, str]:
 def timers(messages: Sequence[Message[Any]]) -> list[Json]:
     """The timer operations for the messages that have a key. Of several with the same key, the last one counts."""
     latest = {(one.item["queue"], one.item["timerKey"]): one.item for one in messages if "timerKey" in one.item}
-    return list(map(timer, latest.values()))
+    # The job's id cannot identify a repeated request, because two real changes may share it.
+    return [{**timer(item), "kind": "once", "requestId": _uuid7()} for item in latest.values()]
 
 
 def timer(item: Json) -> Json:

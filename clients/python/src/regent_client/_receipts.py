@@ -10,7 +10,8 @@ from typing import Any
 from . import _drivers
 from ._errors import TransactionError
 from ._log import log
-from ._sql import Statement
+from ._sql import Statement, for_tenant
+from ._tenant import ClientTenant
 
 RAN, AGAIN = "regent:ran", "regent:again"
 ALWAYS = "SELECT concat('regent', ':', 'ran', {})"
@@ -26,30 +27,37 @@ DEPTH_MAX = 4
 
 
 class Receipts:
-    def __init__(self, require_transaction: bool) -> None:
+    def __init__(self, require_transaction: bool, tenant: ClientTenant) -> None:
         self._is_strict = require_transaction
-        self._template = IN_A_TRANSACTION if require_transaction else ALWAYS
+        self._tenant = tenant
         self._warned: set[str] = set()
 
     def run(self, statement: Statement, connection: object) -> str:
-        sql = self._template.format(statement.expression)
+        statement, sql = self._prepare(statement, connection)
         with _explained():
             if (receipt := _find(_drivers.first_row(connection, sql, statement.values))) == AGAIN:
                 receipt = _find(_drivers.first_row(connection, REPEATED.format(statement.expression), statement.values))
         return self._result(statement, connection, receipt)
 
     async def run_async(self, statement: Statement, connection: object) -> str:
-        sql = self._template.format(statement.expression)
+        statement, sql = self._prepare(statement, connection)
         with _explained():
             if (receipt := _find(await _drivers.first_row_async(connection, sql, statement.values))) == AGAIN:
                 receipt = _find(await _drivers.first_row_async(connection, REPEATED.format(statement.expression), statement.values))
         return self._result(statement, connection, receipt)
+
+    def _prepare(self, statement: Statement, connection: object) -> tuple[Statement, str]:
+        if statement.checks_tenant and (tenant := self._tenant.describe()):
+            statement = for_tenant(statement, tenant)
+        is_checked = self._is_strict and not _drivers.begins_transactions(connection)
+        return statement, (IN_A_TRANSACTION if is_checked else ALWAYS).format(statement.expression)
 
     def _result(self, statement: Statement, connection: object, receipt: str | None) -> str:
         name = type(connection).__name__
         if receipt == AGAIN:
             reason = "its transaction has ended, or it commits each statement by itself"
             raise TransactionError(f"require_transaction refuses this {name}, because {reason}; nothing was written", "no_transaction")
+        _drivers.report_write(connection)
         if receipt is not None:
             return receipt.removeprefix(RAN)
         problem = f"the {name} returned no row, so the statement may not have run; its execute should return the cursor or the rows"

@@ -27,6 +27,8 @@ class Statement(NamedTuple):
     expression: str
     values: list[str]
     has_result: bool = False
+    checks_tenant: bool = False
+    """Whether the connection's role must belong to the client's tenant."""
 
 
 def _for_each(call: str, rows: Sequence[object], has_result: bool = False) -> Statement:
@@ -42,8 +44,13 @@ def push(messages: list[Message[Any]]) -> Statement:
 
     rows = [row(message.item) for message in messages]
     if len(rows) == 1 and not rows[0][-1]:
-        return Statement(PUSH_ONE, rows[0][:-1])
-    return _for_each("queen.push(m->>0, m->>1, m->>2, m->>3, m->4)", rows)
+        return Statement(PUSH_ONE, rows[0][:-1], checks_tenant=True)
+    return _for_each("queen.push(m->>0, m->>1, m->>2, m->>3, m->4)", rows)._replace(checks_tenant=True)
+
+
+def for_tenant(statement: Statement, tenant: str) -> Statement:
+    expression = f"(SELECT {statement.expression} WHERE queen.require_tenant(CAST(CAST(%s AS text) AS jsonb)))"
+    return statement._replace(expression=expression, values=[*statement.values, tenant])
 
 
 def staged(messages: list[Message[Any]]) -> list[PushResult]:
@@ -51,7 +58,7 @@ def staged(messages: list[Message[Any]]) -> list[PushResult]:
 
 
 def cancel(queue: str, key: str) -> Statement:
-    return _for_each("queen.cancel_timer(m->>0, m->>1)", [[queue, key]])
+    return _for_each("queen.cancel_timer(m->>0, m->>1)", [[queue, key]])._replace(checks_tenant=True)
 
 
 def ack(delivery: Json) -> Statement:
