@@ -8,6 +8,7 @@ import { Outbox, outboxes } from "./outbox.js";
 import { Queue } from "./queue.js";
 import { Receipts } from "./receipts.js";
 import { Namespace } from "./source.js";
+import { ClientTenant } from "./tenant.js";
 import { flag, text } from "./values.js";
 import { runWorkers, type WorkerDefinition, type Working } from "./workers.js";
 
@@ -16,7 +17,7 @@ export interface ClientOptions extends HttpOptions {
   logger?: Logger;
   /** Returns headers for each pushed message, such as the current trace. It runs in the context of the push. */
   messageHeaders?: () => Record<string, string> | undefined;
-  /** Refuses a `connection` that is not in a transaction, such as one whose transaction has already rolled back. */
+  /** Refuses a `connection` that is not in a transaction, such as one whose transaction has already rolled back. Default: true. */
   requireTransaction?: boolean;
 }
 
@@ -44,7 +45,7 @@ export class Regent {
     if (typeof options !== "object") throw new TypeError("pass the broker's address as new Regent({ url })");
     checkOptions("new Regent", options, CLIENT_OPTIONS);
     const log = new Log(options.logger ?? STANDARD_ERROR);
-    const receipts = new Receipts(log, flag("requireTransaction", options.requireTransaction) ?? false);
+    const receipts = new Receipts(log, flag("requireTransaction", options.requireTransaction), new ClientTenant(options));
     this.#services = { http: new Http(options, log), receipts };
     this.#outbox = new Outbox(this.#services, options.messageHeaders);
     outboxes.set(this, this.#outbox);

@@ -49,7 +49,7 @@ export class Outbox {
   async cancel(queue: string, key: string, connection?: Connection): Promise<void> {
     if (this.recorder) this.recorder.cancel(queue, key);
     else if (connection) await cancelInTransaction(this.services.receipts.on(connection), queue, key);
-    else await this.#timers.change({ op: "cancel", queue, timerKey: key });
+    else await this.#timers.change({ op: "cancel", queue, timerKey: key, kind: "once" });
   }
 
   async changeSchedule(operation: TimerOperation): Promise<void> {

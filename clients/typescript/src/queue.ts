@@ -89,11 +89,11 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
     const [timerKey, partition] = [text("a schedule's name", name), optionalText("partition", options.partition)];
     const repeat = { cron, timeZone: options.timeZone };
     const message = { txn: timerKey, payload: timerPayload(data), partition, headers: headersToSend(options) };
-    await this.outbox.changeSchedule({ op: "schedule", queue: this.name, timerKey, ...message, repeat });
+    await this.outbox.changeSchedule({ op: "schedule", queue: this.name, timerKey, kind: "repeating", ...message, repeat });
   }
 
   async unschedule(name: Name, options: NoOptions = {}): Promise<void> {
     checkOptions("unschedule", options, []);
-    await this.outbox.changeSchedule({ op: "cancel", queue: this.name, timerKey: text("a schedule's name", name) });
+    await this.outbox.changeSchedule({ op: "cancel", queue: this.name, timerKey: text("a schedule's name", name), kind: "repeating" });
   }
 }

@@ -1,3 +1,4 @@
+import { randomUUIDv7 } from "node:crypto";
 import { jsonArray } from "./batcher.js";
 import { UnavailableError } from "./errors.js";
 import type { Http } from "./http.js";
@@ -10,6 +11,8 @@ export interface TimerOperation {
   op: "schedule" | "cancel";
   queue: string;
   timerKey: string;
+  /** The broker refuses to replace or cancel a timer of the other kind. */
+  kind: "once" | "repeating";
   [field: string]: unknown;
 }
 
@@ -29,7 +32,9 @@ export function timersFor(messages: Message[]): TimerOperation[] {
   return messages.flatMap(({ queue, key, transactionId: txn, payload, partition, headers, delayMs = 0, deliverAt }) => {
     if (!key) return [];
     const time = deliverAt ? { deliverAt } : { delayMs: Math.ceil(delayMs) };
-    return { op: "schedule", queue, timerKey: key, txn, payload: timerPayload(payload), partition, headers, ...time };
+    const message = { txn, payload: timerPayload(payload), partition, headers };
+    // The job's id cannot identify a repeated request, because two real changes may share it.
+    return { op: "schedule", queue, timerKey: key, kind: "once", requestId: randomUUIDv7(), ...message, ...time };
   });
 }
 

@@ -15,6 +15,7 @@ from ._log import log
 from ._message import Message, MessageOptions, PushResult, T, key_of, timer
 from ._queue_options import declaration
 from ._receipts import Receipts
+from ._tenant import ClientTenant
 from ._values import Name, plain, switch
 from ._work.options import Plan, Source, SourceKind
 
@@ -57,8 +58,9 @@ class BaseRegent:
         self._message_headers: Callable[[], Mapping[str, str] | None] | None = rest.pop("message_headers", None)
         if not (self._message_headers is None or callable(self._message_headers)):
             raise TypeError("message_headers must be a function that returns the headers")
-        self._receipts = Receipts(switch("require_transaction", rest.pop("require_transaction", False)))
+        require_transaction = switch("require_transaction", rest.pop("require_transaction", False))
         self._api = Api(url, **rest)
+        self._receipts = Receipts(require_transaction, ClientTenant(self._api._headers, self._api._token))
         self._capture: Capture | None = None
 
     def _request(self, method: str, path: str, body: object) -> Steps[Any]:
@@ -138,11 +140,11 @@ class BaseQueue(BaseSource[T]):
         name = key_of(name, "name")
         operation = timer(Message(self.name, self._codec.write(data), id=name, **{"partition": "Default", **options}).item)
         repeat = {"cron": plain(cron), "timeZone": plain(time_zone)}
-        return [{**operation, "timerKey": name, "repeat": repeat}] if self._client._capture is None else []
+        return [{**operation, "timerKey": name, "kind": "repeating", "repeat": repeat}] if self._client._capture is None else []
 
-    def _cancel(self, key: str) -> list[Json]:
+    def _cancel(self, key: str, kind: str = "once") -> list[Json]:
         """The timer operations to send."""
         if self._client._capture is None:
-            return [{"op": "cancel", "queue": self.name, "timerKey": key}]
+            return [{"op": "cancel", "queue": self.name, "timerKey": key, "kind": kind}]
         self._client._capture._cancel(self.name, key)
         return []

@@ -180,7 +180,7 @@ class AsyncQueue(BaseQueue[T], AsyncSource[T]):
         await self._send_timers(self._schedule(name, cron, data, **options))
 
     async def unschedule(self, name: Name) -> None:
-        await self._send_timers(self._cancel(key_of(name, "name")))
+        await self._send_timers(self._cancel(key_of(name, "name"), "repeating"))
 
     async def _send_timers(self, operations: list[Json]) -> None:
         for call in in_requests(operations):

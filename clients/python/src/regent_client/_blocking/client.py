@@ -177,7 +177,7 @@ class Queue(BaseQueue[T], Source[T]):
         self._send_timers(self._schedule(name, cron, data, **options))
 
     def unschedule(self, name: Name) -> None:
-        self._send_timers(self._cancel(key_of(name, "name")))
+        self._send_timers(self._cancel(key_of(name, "name"), "repeating"))
 
     def _send_timers(self, operations: list[Json]) -> None:
         for call in in_requests(operations):
