@@ -5,6 +5,7 @@ CREATE TABLE queen.timer_requests (
     timer       bigint NOT NULL,
     accepted_at timestamptz NOT NULL DEFAULT now()
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05);
+ALTER TABLE queen.timer_requests REPLICA IDENTITY FULL;
 CREATE INDEX timer_requests_by_id ON queen.timer_requests (request_id, timer);
 CREATE INDEX timer_requests_by_time ON queen.timer_requests (accepted_at);
 
