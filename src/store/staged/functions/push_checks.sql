@@ -185,7 +185,8 @@ REVOKE ALL ON FUNCTION queen.admit_timers FROM PUBLIC;
 -- Raises if this key names a repeating timer, which a delayed message must not replace or cancel. The lookup is that of `row_named` in
 -- src/store/names.rs.
 CREATE OR REPLACE FUNCTION queen.refuse_schedule(owner uuid, queue_name text, timer_key text) RETURNS void
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SET enable_indexscan = on SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     IF (SELECT repeat IS NOT NULL FROM queen.timers WHERE tenant = owner AND queue = queue_name AND key = timer_key
           AND row_id > coalesce((SELECT row_id FROM queen.deleted_names
