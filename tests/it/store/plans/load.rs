@@ -125,15 +125,17 @@ pub(super) async fn load_state(broker: &Client, db: &Database, ns: &str) {
     let key = |op: &str, n: i32| json!({ "op": op, "ns": ns, "key": format!("k{n}"), "value": n, "ttlSeconds": 600 });
     let timer = |op: &str, queue: &str, n: i32| {
         json!({ "op": op, "queue": queue, "timerKey": format!("k{n}"), "delayMs": n % 3 * 600_000, "txn": "t", "payload": "MQ==",
-            "repeat": (n % 2 == 0).then(|| json!({ "everySeconds": 600 })) })
+            "requestId": uuid::Uuid::now_v7(), "repeat": (n % 2 == 0).then(|| json!({ "everySeconds": 600 })) })
     };
+    let deletion = json!({ "op": "delete", "ns": ns, "key": "k1" });
+    let cancellation = json!({ "op": "cancel", "queue": queue, "timerKey": "k1" });
     for (route, body) in [
         ("kv", (0..30).map(|n| key("put", n)).collect()),
         ("kv", json!([key("put", 3), key("put", 4)])),
         ("kv", json!([key("get", 1), { "op": "getPrefix", "ns": ns, "prefix": "k" }])),
         ("locks", json!([{ "op": "acquire", "name": ns, "ttlSeconds": 600 }])),
         ("timers", (0..30).map(|n| timer("schedule", &queue, n)).chain([timer("schedule", "gone", 1)]).collect()),
-        ("transaction", json!({ "operations": [], "kv": [key("delete", 1)], "timers": [timer("cancel", &queue, 1)] })),
+        ("transaction", json!({ "operations": [], "kv": [deletion], "timers": [cancellation] })),
     ] {
         broker.post_json(&format!("/api/v1/{route}"), &body).await.expect(200);
     }
@@ -175,7 +177,9 @@ pub(super) async fn load_streams(broker: &Client, ns: &str) {
         ("queries", query),
         ("cycle", json!({ "state_ops": upsert })),
     ] {
-        (body["query_id"], body["partition_id"]) = (id.clone(), json!(popped.partition_id));
+        if route != "queries" {
+            (body["query_id"], body["partition_id"]) = (id.clone(), json!(popped.partition_id));
+        }
         call(route, body).await;
     }
     broker.delete_queue(&queue).await;
