@@ -11,7 +11,9 @@ import urllib.request
 import sqs
 
 # The functions and procedures that the manual shows or the clients call. All others are internal.
-PUBLIC_FUNCTIONS = "ack ack_offset caller_tenant cancel_timer delete_traces grant_ack grant_push interface_version push push_many".split()
+PUBLIC_FUNCTIONS = (
+    "ack ack_offset caller_tenant cancel_timer delete_traces grant_ack grant_push interface_version push push_many require_tenant"
+).split()
 # One line for each number of arguments that a function can be called with, so that adding an optional argument is no break.
 FUNCTIONS = f"""
 SELECT format('function %s(%s) returns %s', proname,
