@@ -221,6 +221,7 @@ fn rendering(c: &mut Criterion, rig: &Rig) {
         wants_details: false,
         fallback_deliveries_max: 0,
         low_priority_batch: None,
+        worker: Default::default(),
     };
     let answer = rig.runtime.block_on(popped(broker, &request));
     assert_eq!(answer.delivered.iter().map(|part| part.hashes.len()).sum::<usize>(), 1000);

@@ -1,5 +1,7 @@
 //! The three pop routes. See `docs/reference/protocol/pop.md`.
 
+mod parameters;
+
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery};
@@ -22,16 +24,19 @@ use crate::broker::messages::segment::Frame;
 use crate::broker::pop::autopilot::Chosen;
 use crate::broker::pop::call::PopCall;
 use crate::broker::pop::delivery::{Delivered, Run, response_bytes};
-use crate::broker::pop::{BATCH_MAX, Delegated, Labels, PopDelivery, PopRequest, Popped, Scope, Sizes};
+use crate::broker::pop::{
+    BATCH_MAX, Delegated, Labels, PopDelivery, PopRequest, Popped, Scope, Sizes, Unfinished, WorkerRules,
+};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, check_name, time_of};
 use crate::http::request::handoff::Handoff;
 use crate::http::routes::message_schemas::{POP_ERROR, POP_RESPONSES};
-use crate::http::routes::parameters::{Kind, LABELS, Parameter};
+use crate::http::routes::parameters::LABELS;
 use crate::http::routes::{Route, route};
 use crate::ids::{Offset, QUEUE_MODE_GROUP, QueueName};
 use crate::input::duration::Unit;
 use crate::spans;
+use parameters::POP_OPTIONS;
 
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/pop" ReadWrite Tenant "Pop from the queues of a namespace or task" => pop_labels)
@@ -151,18 +156,31 @@ pub async fn try_pop(state: &AppState, call: &mut PopCall, handoff: Option<&Hand
     if maintenance.is_on(Mode::Pop) {
         return paused(conflation).map(Some);
     }
-    let popped = tokio::select! {
+    let mut popped = tokio::select! {
         popped = broker.pop(call) => popped?,
         // End the long poll if an operator pauses pops. Messages leased at that instant are redelivered after the lease
         // expires. An `autoAck` attempt must finish, because its ack may be committing.
         () = maintenance.pops_paused(), if is_interruptible => return paused(conflation).map(Some),
     };
+    if let Some(unfinished) = popped.as_mut().and_then(|popped| popped.unfinished.as_mut())
+        && has_spooled(state, &call.request.scope)
+    {
+        *unfinished = Unfinished::Arriving;
+    }
     popped.map(|popped| respond(broker, &call.request, popped, handoff)).transpose()
 }
 
+/// Whether this broker's spool may hold messages for the pop. The spool does not know the labels of queues.
+fn has_spooled(state: &AppState, scope: &Scope) -> bool {
+    match scope {
+        Scope::Queue(queue) | Scope::Partition(queue, _) => state.spool.backlog().holds_queue(queue),
+        Scope::Labels(labels) => state.spool.backlog().holds_tenant(labels.tenant),
+    }
+}
+
 fn respond(broker: &Broker, request: &PopRequest, popped: Popped, handoff: Option<&Handoff>) -> ApiResult {
-    let Popped { delivery, policy, chosen } = popped;
-    if delivery.is_none() && policy == Policy::default() {
+    let Popped { delivery, policy, chosen, unfinished } = popped;
+    if delivery.is_none() && unfinished.is_none() && policy == Policy::default() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let bytes = delivery.as_ref().map_or(0, |delivery| response_bytes(&delivery.delivered, &request.group));
@@ -171,7 +189,13 @@ fn respond(broker: &Broker, request: &PopRequest, popped: Popped, handoff: Optio
         let parents = messages.filter_map(|frame| headers::value(frame.headers?, spans::TRACEPARENT));
         long_work::on_bytes(bytes, || spans::link_delivered(parents, &request.group));
     }
-    let body = long_work::on_bytes(bytes, || render(broker, request, delivery.as_ref(), policy, chosen));
+    let mut body = long_work::on_bytes(bytes, || render(broker, request, delivery.as_ref(), policy, chosen));
+    if let Some(unfinished) = unfinished {
+        // The field goes before the closing brace.
+        body.pop();
+        json::string_after(&mut body, b",\"unfinished\":", unfinished.name());
+        body.push(b'}');
+    }
     let body = match delivery {
         None => body.into(),
         Some(PopDelivery { delivered, leases, mut held, .. }) => {
@@ -259,6 +283,12 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
         wants_details: query.boolean("details")?.unwrap_or(false),
         fallback_deliveries_max: fallback_deliveries_max(query)?,
         low_priority_batch: low_priority_batch(query)?,
+        worker: WorkerRules {
+            prefers_lease_time: query.boolean("preferLeaseTime")?.unwrap_or(false),
+            is_conflation_strict: query.boolean("strictConflation")?.unwrap_or(false),
+            guards_start: query.boolean("guardStart")?.unwrap_or(false),
+            reports_unfinished: query.boolean("reportUnfinished")?.unwrap_or(false),
+        },
     })
 }
 
@@ -326,6 +356,9 @@ pub fn render(
         if let Some(higher) = delivery.and_then(|delivery| delivery.higher_priority) {
             json::integer_after(&mut out, b",\"higherPriority\":", i64::from(higher));
         }
+    }
+    if let Some(first) = first.filter(|_| request.worker.prefers_lease_time && !request.auto_ack) {
+        json::integer_after(&mut out, b",\"leaseSeconds\":", request.lease_seconds_on(&first.span.queue.options));
     }
     if policy.conflation {
         out.extend_from_slice(b",\"conflation\":true");
@@ -425,65 +458,3 @@ fn render_message(out: &mut Vec<u8>, broker: &Broker, queue: QueueName<&str>, fr
     out.extend_from_slice(created_at.as_bytes());
     out.push(b'"');
 }
-
-const POP_OPTIONS: &[Parameter] = &[
-    Parameter::new(
-        "batch",
-        Kind::Integer,
-        "Maximum number of messages to return, across all partitions; default 200, at most 10000",
-    ),
-    Parameter::new(
-        "partitions",
-        Kind::Integer,
-        "Maximum number of partitions to lease; default 1, and 0 or less means no limit. Ignored if the path names a partition",
-    ),
-    Parameter::new("autoAck", Kind::Boolean, "Acknowledge messages before responding; default false"),
-    Parameter::new("wait", Kind::Boolean, "Long-poll until a message is available or `timeout` passes; default false"),
-    Parameter::new("timeout", Kind::Integer, "Long-poll timeout in milliseconds; default 30000"),
-    Parameter::new(
-        "leaseSeconds",
-        Kind::Integer,
-        "Lease duration in seconds; defaults to the queue's `leaseTime`, or 60",
-    ),
-    Parameter::new(
-        "consumerGroup",
-        Kind::Text,
-        "Consumer group, created by its first pop. Pops without one share a default group",
-    ),
-    Parameter::new(
-        "subscriptionMode",
-        Kind::Text,
-        "Where a new group starts: `new` (the default) skips stored messages, and `all` delivers them",
-    ),
-    Parameter::new(
-        "subscriptionFrom",
-        Kind::Text,
-        "Start time of a new group, such as `now`, an ISO-8601 timestamp or an age like `15m`; overrides `subscriptionMode`",
-    ),
-    Parameter::new(
-        "conflation",
-        Kind::Boolean,
-        "Deliver only the newest message of each partition; requires `consumerGroup` and cannot be combined with `autoAck`",
-    ),
-    Parameter::new(
-        "autopilot",
-        Kind::Boolean,
-        "Let the broker choose `batch` and `partitions` if they are omitted; default false",
-    ),
-    Parameter::new(
-        "details",
-        Kind::Boolean,
-        "Report `ordered` and `retryLimit`, and each message's `offset`, `attempt` and `failures`. Such a pop also gets 503 \
-         instead of waiting while the database is unavailable; default false",
-    ),
-    Parameter::new(
-        "fallbackMaxDeliveries",
-        Kind::Integer,
-        "The `maxDeliveries` to apply if the queue sets none and keeps dead letters; default 0, which means no limit",
-    ),
-    Parameter::new(
-        "lowPriorityBatch",
-        Kind::Integer,
-        "Maximum number of messages if a pop by label serves a lower priority while a higher one waits; with 0 it never does",
-    ),
-];

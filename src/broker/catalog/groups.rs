@@ -137,6 +137,11 @@ impl GroupDirectory {
         Ok(Some(found.row))
     }
 
+    /// Whether the cache shows that the group has popped from this queue.
+    pub fn is_known_on(&self, queue: QueueId, name: &str) -> bool {
+        self.rows.get(&(queue, NameKey::new(name))).is_some_and(|row| row.registered)
+    }
+
     /// Keeps the group from expiring. This writes at most once a second, or once in 1% of the expiry time.
     pub async fn record_use(&self, group: GroupId, expiry_seconds: i32) -> BrokerResult<()> {
         let interval = Duration::from_secs((expiry_seconds.unsigned_abs() / 100).max(1).into());

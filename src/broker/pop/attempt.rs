@@ -15,7 +15,7 @@ use super::source::Source;
 use super::unordered::conflation_refused;
 use super::{Attempt, EmptyPoll, Leaser, PopPath, PopRequest, Popped, Scope, Sizes};
 use crate::broker::catalog::groups::{Policy, Subscriber};
-use crate::broker::catalog::queues::{self, Queue};
+use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::ReadyGroup;
 use crate::broker::ready::waiter::LeaseTerms;
@@ -59,6 +59,9 @@ impl PopPath {
         let request = &call.request;
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);
+        if request.declines(policy) {
+            return Ok(Attempt::Served(Popped { policy, ..Popped::default() }));
+        }
         if queue.is_paused_for(&request.group) {
             return Ok(Attempt::Nothing(EmptyPoll::until_resumed(queue.id, row.id, policy)));
         }
@@ -88,7 +91,7 @@ impl PopPath {
         Ok(match (self.deliverer.serve(request, claims, lease_id).await?, gone) {
             (Served::Messages(delivery), _) => {
                 let chosen = if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
-                Attempt::Served(Popped { delivery: Some(delivery), policy, chosen })
+                Attempt::Served(Popped { delivery: Some(delivery), policy, chosen, unfinished: None })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
             (Served::Nothing, Some(group)) => self.forget_groups(request, &[group]),
@@ -116,6 +119,12 @@ impl PopPath {
     async fn register_group(&self, call: &mut PopCall, queue: &Queue) -> BrokerResult<Option<GroupRow>> {
         if !queue.options.ordered && call.request.conflation == Some(true) {
             return Err(conflation_refused(queue));
+        }
+        if call.request.guards_start()
+            && !queue.options.ordered
+            && !self.groups.is_known_on(queue.id, &call.request.group)
+        {
+            Box::pin(self.check_start(&call.request)).await?;
         }
         let Some(row) = self.groups.register(queue.id, &call.request.group, self.wanted_on(call, queue)).await? else {
             self.queues.forget(queue.qualified_name());
@@ -245,7 +254,7 @@ impl Leaser {
             group_name: &request.group,
             shared_lease_id: lease_id,
             is_paced: self.is_paced(request, conflating),
-            lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
+            lease_seconds: request.lease_seconds_on(&queue.options),
             fallback_deliveries_max: request.fallback_deliveries_max(&queue.options),
             is_detailed: request.wants_details,
             is_auto_ack: request.auto_ack,

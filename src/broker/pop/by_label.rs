@@ -14,6 +14,13 @@ use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::label_order::Sweep;
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
+use crate::store::catalog::queues::QueueOptions;
+
+/// One lease covers only one kind of queue. A worker renews it as a whole, so it also needs a single length.
+fn share_lease(request: &PopRequest, one: &QueueOptions, other: &QueueOptions) -> bool {
+    one.ordered == other.ordered
+        && (!request.worker.prefers_lease_time || request.lease_seconds_on(one) == request.lease_seconds_on(other))
+}
 
 impl PopPath {
     /// Leases messages of one priority from the queues with the pop's `namespace` or `task` tag, up to the pop's limits.
@@ -23,12 +30,18 @@ impl PopPath {
         labels: &Labels,
         deadline: Instant,
     ) -> BrokerResult<Attempt> {
+        if request.guards_start() && self.groups.subscribed_to_label(labels, &request.group).is_none() {
+            Box::pin(self.check_start(request)).await?;
+        }
         let wanted = self.wanted(request);
         let (feed, stored) = Box::pin(self.discovery.subscribe(labels, &request.group, wanted)).await?;
         // A group that reads only new messages (`StartAt::End`) was registered on all matching queues when it
         // subscribed. If it has since been deleted from a queue, it restarts there at this request's start position.
         Box::pin(self.register_on_queues(&feed, if stored.start == StartAt::End { wanted } else { stored })).await?;
         let policy = feed.policy(request.conflation, stored.conflation == Some(true));
+        if request.declines(policy) {
+            return Ok(Attempt::Served(Popped { policy, ..Popped::default() }));
+        }
         let sizes = request.sizes;
         let widest = sizes.width(policy.conflation).max(sizes.width(false));
         let is_paced = !policy.conflation && self.autopilot.chooses_batch(request);
@@ -50,8 +63,7 @@ impl PopPath {
                 feed.remove(group.queue);
                 continue;
             };
-            // One lease covers only one kind of queue.
-            if claims.spans.first().is_some_and(|span| span.queue.options.ordered != queue.options.ordered) {
+            if claims.spans.first().is_some_and(|span| !share_lease(request, &span.queue.options, &queue.options)) {
                 feed.put_back(&visit);
                 break;
             }
@@ -88,7 +100,7 @@ impl PopPath {
         match (served, retry) {
             (Served::Messages(mut delivery), _) => {
                 delivery.higher_priority = sweep.higher_priority();
-                Ok(Attempt::Served(Popped { delivery: Some(delivery), policy, chosen: None }))
+                Ok(Attempt::Served(Popped { delivery: Some(delivery), policy, ..Popped::default() }))
             }
             (_, Some(retry)) => Ok(retry),
             (Served::Skipped, None) => Ok(Attempt::Skipped(policy)),

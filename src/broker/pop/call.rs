@@ -6,6 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::hand_over::ParkedPop;
 use super::request::{PopRequest, TIMEOUT_MAX};
+use super::unfinished::Unfinished;
 use crate::broker::catalog::groups::Policy;
 use crate::broker::limits::LongPollSlot;
 use crate::ids::QueueId;
@@ -23,6 +24,8 @@ pub struct PopCall {
     pub(super) registered_on: Option<QueueId>,
     /// Whether an attempt of this pop has found that its queue does not exist.
     pub(super) has_missed_queue: bool,
+    /// What the pop's first poll has found outside the partitions, if it reports unfinished messages.
+    pub(super) unstored: Option<Unfinished>,
     has_polled: bool,
     waiting: Option<Waiting>,
 }
@@ -45,6 +48,7 @@ impl PopCall {
             tenant_slot: None,
             registered_on: None,
             has_missed_queue: false,
+            unstored: None,
             has_polled: false,
             waiting: None,
         }

@@ -10,7 +10,7 @@ use super::meter::meter;
 use super::span::ClaimedSpan;
 use super::{PopRequest, Sizes};
 use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
-use crate::broker::catalog::queues::{self, Queue};
+use crate::broker::catalog::queues::Queue;
 use crate::broker::ready::parking::Parked;
 use crate::broker::ready::waiter::LeaseTerms;
 use crate::store::catalog::groups::GroupRow;
@@ -25,7 +25,7 @@ pub(super) fn terms(
     is_paced: bool,
 ) -> Option<LeaseTerms> {
     let budget = Budget { messages: sizes.batch, partitions: sizes.width(group.conflation) };
-    let seconds = queues::lease_seconds(request.lease_seconds, &queue.options);
+    let seconds = request.lease_seconds_on(&queue.options);
     let is_plain = claim_for(queue, group.id, budget, seconds, group.conflation).has_plain_options();
     let wants_one_lease =
         request.wait && !request.auto_ack && budget.partitions == 1 && queue.options.min_pop_wait_time <= 0;

@@ -29,6 +29,7 @@ mod hand_over;
 pub mod lease_lists;
 mod limits;
 pub mod meter;
+mod new_groups;
 pub mod partition_lookups;
 mod refunds;
 pub mod request;
@@ -39,6 +40,7 @@ pub mod skipping;
 mod source;
 pub mod span;
 mod undecryptable;
+mod unfinished;
 mod unordered;
 pub mod waiting;
 
@@ -50,7 +52,7 @@ use tokio_util::sync::CancellationToken;
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::catalog::groups::{GroupDirectory, Policy};
-use crate::broker::catalog::queues::{QueueDirectory, lease_seconds};
+use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
@@ -74,9 +76,10 @@ use discovery::Discovery;
 use grants::Grants;
 use hand_over::{HandedLease, ParkedPop};
 use meter::{count_by_queue, meter};
-pub use request::{BATCH_MAX, Delegated, PopRequest, ReceiveRules, Scope, Sizes, TIMEOUT_MAX};
+pub use request::{BATCH_MAX, Delegated, PopRequest, ReceiveRules, Scope, Sizes, TIMEOUT_MAX, WorkerRules};
 pub use response::{PopDelivery, Popped};
 use skipping::Skipping;
+pub use unfinished::Unfinished;
 pub use unordered::Receiver;
 
 /// The components that serve pops on one broker.
@@ -199,7 +202,7 @@ impl PopPath {
             && let Some(span) = delivered.first().map(|part| &part.span)
         {
             let parts = delivered.iter().filter_map(|part| Some((*part.hashes.last()?, part.hashes.len() as i64)));
-            let seconds = lease_seconds(call.request.lease_seconds, &span.queue.options).unsigned_abs();
+            let seconds = call.request.lease_seconds_on(&span.queue.options).unsigned_abs();
             let is_repeat = delivered.iter().all(|part| part.span.claimed.attempt > 1);
             self.pacing.delivered(*lease, span.group, parts.collect(), Duration::from_secs(seconds), is_repeat);
         }
@@ -241,11 +244,18 @@ impl PopPath {
             PollResult::Empty(_) if self.is_cut_off(&call.request) => return Err(BrokerError::CutOff),
             PollResult::Empty(empty) => empty,
         };
+        if is_first && call.request.worker.reports_unfinished {
+            call.unstored = Some(Box::pin(self.unstored(&call.request)).await?);
+        }
         if !call.request.wait || Instant::now() >= call.deadline || self.stop.is_cancelled() {
             if undecryptable::must_fail(&call.request, &empty) {
                 return Err(BrokerError::MissingKey);
             }
-            return Ok(Some(Popped { policy: empty.policy, ..Popped::default() }));
+            let unfinished = match call.unstored {
+                Some(unstored) => Some(Box::pin(self.unfinished(&call.request, unstored)).await?),
+                None => None,
+            };
+            return Ok(Some(Popped { policy: empty.policy, unfinished, ..Popped::default() }));
         }
         if call.tenant_slot.is_none() {
             call.tenant_slot = self.limits.of(call.request.scope.tenant()).map(|limited| limited.park()).transpose()?;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::PopPath;
-use crate::broker::catalog::groups::Subscription;
+use crate::broker::catalog::groups::{Policy, Subscription};
+use crate::broker::catalog::queues::lease_seconds;
 use crate::broker::error::BrokerResult;
 use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
@@ -74,9 +75,33 @@ pub struct PopRequest {
     pub low_priority_batch: Option<i64>,
     /// Set if the messages are hidden for a visibility timeout, and later deleted by receipt.
     pub receive: Option<Box<ReceiveRules>>,
+    pub worker: WorkerRules,
+}
+
+/// The parameters with which Regent's workers ask for safer behaviour than the protocol's.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WorkerRules {
+    /// Whether a lease time that was set on the queue takes precedence over `lease_seconds`.
+    pub prefers_lease_time: bool,
+    /// Whether the pop takes no messages if its `conflation` differs from the group's.
+    pub is_conflation_strict: bool,
+    /// Whether the pop fails instead of creating a group that would repeat finished jobs.
+    pub guards_start: bool,
+    /// Whether an empty response says if the group has unfinished messages.
+    pub reports_unfinished: bool,
 }
 
 impl PopRequest {
+    /// The length in seconds of this pop's leases on a queue.
+    pub fn lease_seconds_on(&self, options: &QueueOptions) -> i64 {
+        let yields = self.worker.prefers_lease_time && !self.auto_ack && options.has_declared_lease();
+        lease_seconds(self.lease_seconds.filter(|_| !yields), options)
+    }
+
+    pub(super) fn declines(&self, policy: Policy) -> bool {
+        self.worker.is_conflation_strict && policy.conflict
+    }
+
     /// The limit that this pop applies in place of the queue's `maxDeliveries`, or 0. It never makes a queue drop a message.
     pub(super) fn fallback_deliveries_max(&self, options: &QueueOptions) -> i32 {
         let applies = options.max_deliveries == 0 && (options.dead_letter_queue || options.dlq_after_max_retries);

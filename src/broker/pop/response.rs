@@ -2,6 +2,7 @@
 
 use super::autopilot::Chosen;
 use super::delivery::Delivered;
+use super::unfinished::Unfinished;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::groups::Policy;
 use crate::broker::concurrency::memory::Held;
@@ -16,6 +17,8 @@ pub struct Popped {
     pub policy: Policy,
     /// The limits that the broker chose for a pop with `autopilot=true`, to report in the response.
     pub chosen: Option<Chosen>,
+    /// Set if the pop has asked for it, and has found no messages by its deadline.
+    pub unfinished: Option<Unfinished>,
 }
 
 /// The messages that a pop delivers, with their leases and their memory reservation.

@@ -9,7 +9,6 @@ use super::response::Served;
 use super::span::ClaimedSpan;
 use super::waiting::{Deliverable, has_follow_ups};
 use super::{Deliverer, PopDelivery, PopRequest, undecryptable};
-use crate::broker::catalog::queues;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::reads::Segments;
@@ -69,7 +68,7 @@ impl Deliverer {
             return Box::pin(self.acknowledge(delivered, claims.leases, held)).await;
         }
         let lease = shared_lease_id.unwrap_or(first.span.claimed.lease_id);
-        let seconds_of = |part: &Delivered| queues::lease_seconds(request.lease_seconds, &part.span.queue.options);
+        let seconds_of = |part: &Delivered| request.lease_seconds_on(&part.span.queue.options);
         if shared_lease_id.is_some() {
             let partitions: Vec<PartitionId> = delivered.iter().map(|d| d.span.claimed.partition).collect();
             // Queues can have different lease durations. Use the longest, so that the lease can be extended while any

@@ -18,7 +18,7 @@ use super::{Deliverer, Leaser, PopDelivery, PopRequest, ReceiveRules, undecrypta
 use crate::broker::ack::Release;
 use crate::broker::ack::outcome::Change;
 use crate::broker::ack::registry::unordered::MessagesGrant;
-use crate::broker::catalog::queues::{self, Queue};
+use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::reads::Segments;
 use crate::broker::unordered::takes::{Take, Took};
@@ -232,7 +232,7 @@ impl Deliverer {
             }
             // A lease with a repeated transaction id is left to the slow path.
             if offsets.len() == count {
-                let seconds = queues::lease_seconds(request.lease_seconds, &queue.options);
+                let seconds = request.lease_seconds_on(&queue.options);
                 self.unordered.ack.granted_messages(MessagesGrant {
                     partition: claimed.partition,
                     queue: queue.id,

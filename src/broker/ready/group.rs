@@ -362,6 +362,10 @@ impl GroupState {
         (self.entries.len() + self.queue.len(), self.waiters.len() + self.reserved.len())
     }
 
+    pub(super) fn tracked(&self, limit: usize) -> Vec<PartitionId> {
+        self.queue.iter().chain(self.entries.keys().copied()).take(limit).collect()
+    }
+
     pub(super) fn deadline_count(&self) -> usize {
         self.deadlines.len()
     }

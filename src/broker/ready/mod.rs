@@ -318,6 +318,11 @@ impl ReadyGroup {
         self.gone.load(Ordering::Acquire)
     }
 
+    /// Returns up to `limit` of the partitions that are ready or wait. After the first scan, the group has finished all others.
+    pub fn tracked(&self, limit: usize) -> Vec<PartitionId> {
+        self.state().tracked(limit)
+    }
+
     /// Returns how many partitions with messages are waiting for a pop, and how long the oldest has waited.
     pub fn ready_stats(&self, now: Instant) -> ReadyStats {
         self.state().ready_stats(now)

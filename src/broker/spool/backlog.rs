@@ -135,6 +135,11 @@ impl Backlog {
         state.records > 0 && state.by_partition.contains_key(&name())
     }
 
+    /// Whether the queue has spooled records.
+    pub fn holds_queue(&self, queue: &QueueName) -> bool {
+        self.state.lock().by_partition.keys().any(|name| name.queue == *queue)
+    }
+
     /// Whether the tenant has spooled records.
     pub fn holds_tenant(&self, tenant: TenantId) -> bool {
         self.state.lock().by_partition.keys().any(|name| name.queue.tenant == tenant)

@@ -49,6 +49,7 @@ impl PopRequest {
             wants_details: false,
             fallback_deliveries_max: 0,
             low_priority_batch: None,
+            worker: Default::default(),
             receive: Some(Box::new(rules)),
         }
     }

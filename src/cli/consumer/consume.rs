@@ -32,6 +32,8 @@ const POLL: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of messages requested per pop when there is no `--exec` program and messages are only printed.
 const PRINT_BATCH: u64 = 200;
+/// The length of a lease if neither --lease nor the queue sets one.
+const LEASE_SECONDS: u64 = 60;
 
 #[derive(Debug, Args)]
 pub struct Consume {
@@ -70,8 +72,9 @@ pub struct Consume {
     idle: Option<Duration>,
     /// How long each received message is leased (reserved) to this command. The command renews the lease while it
     /// processes the message. If the command is killed, the message is delivered again when the lease expires
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = lease_seconds)]
-    lease: u64,
+    /// [default: a leaseTime that was set on the queue, or 60s]
+    #[arg(long, value_name = "TIME", value_parser = lease_seconds)]
+    lease: Option<u64>,
 }
 
 /// The state that the workers share. They all run on one thread.
@@ -101,7 +104,8 @@ struct Session<'a> {
 
 impl Consume {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
-        let target = format!("{}&fallbackMaxDeliveries={}", self.subscription.target()?, self.max_deliveries);
+        let (path, limit) = (self.subscription.target()?, self.max_deliveries);
+        let target = format!("{path}&fallbackMaxDeliveries={limit}&preferLeaseTime={}", self.lease.is_none());
         let queue = self.subscription.queue.as_deref().unwrap_or_default();
         let program = self.exec.as_deref().map(|command| Program::new(command, queue, self.text, self.timeout));
         if let Some(program) = &program {
@@ -246,6 +250,11 @@ impl Session<'_> {
         self.busy.get() == 0 && since <= pop_started && self.options.idle.is_some_and(|idle| since.elapsed() >= idle)
     }
 
+    /// The length of a message's lease, or the length to ask for.
+    fn lease_seconds(&self, message: Option<&Message>) -> u64 {
+        message.and_then(|message| message.lease_seconds).or(self.options.lease).unwrap_or(LEASE_SECONDS)
+    }
+
     async fn pop(&self, batch: u64) -> CliResult<Vec<Message>> {
         let wait = self.options.idle.map_or(POLL, |idle| idle.min(POLL));
         let given_up = async {
@@ -253,7 +262,7 @@ impl Session<'_> {
             sleep(STOP_TIMEOUT).await;
         };
         tokio::select! {
-            popped = receive(self.broker, &self.target, batch, wait, Some(self.options.lease)) => popped,
+            popped = receive(self.broker, &self.target, batch, wait, Some(self.lease_seconds(None))) => popped,
             () = given_up => Ok(Vec::new()),
         }
     }
@@ -261,7 +270,7 @@ impl Session<'_> {
     /// Processes and acknowledges the messages of one pop, and extends their lease meanwhile.
     async fn handle(&self, messages: &[Message], requested: Instant) -> CliResult {
         let Some(first) = messages.first() else { return Ok(()) };
-        let lease = Lease::new(requested, Duration::from_secs(self.options.lease));
+        let lease = Lease::new(requested, Duration::from_secs(self.lease_seconds(Some(first))));
         let work = async {
             let (outcome, result) = match self.process(first, messages, &lease).await {
                 Ok(None) => return Ok(()),
@@ -331,7 +340,7 @@ impl Session<'_> {
         tokio::task::spawn_blocking(print).await.map_err(|error| Failure::Failed(error.to_string()))?
     }
 
-    /// Acknowledges the messages. Transient errors are retried for up to the `--lease` time.
+    /// Acknowledges the messages. Transient errors are retried for up to the length of their lease.
     async fn acknowledge(&self, messages: &[Message], outcome: &Outcome) -> CliResult {
         let receipts: Vec<_> = messages.iter().map(Message::receipt).collect();
         let (started, mut backoff) = (Instant::now(), Backoff::default());
@@ -342,7 +351,7 @@ impl Session<'_> {
                 Err(failure) if failure.is_transient() => failure,
                 Err(failure) => return Err(failure),
             };
-            if started.elapsed().as_secs() >= self.options.lease {
+            if started.elapsed().as_secs() >= self.lease_seconds(messages.first()) {
                 note(&format!("Cannot send an ack, so its messages will be delivered again: {failure}"));
                 return Ok(());
             }

@@ -52,6 +52,9 @@ struct Subscription {
     /// existing group continues from its position [default: start]
     #[arg(long, value_name = "POSITION", requires = "group", allow_hyphen_values = true)]
     from: Option<String>,
+    /// Receive only the newest message of each partition, and skip the older ones. The group's first pop fixes this choice
+    #[arg(long, requires = "group")]
+    newest_only: bool,
 }
 
 impl Subscription {
@@ -72,6 +75,9 @@ impl Subscription {
             ("consumerGroup", self.group.as_deref()),
             ("subscriptionMode", Some(mode)),
             ("subscriptionFrom", from.as_deref()),
+            ("guardStart", self.from.is_none().then_some("true")),
+            ("conflation", Some(if self.newest_only { "true" } else { "false" })),
+            ("strictConflation", Some("true")),
         ]);
         let queue = self.queue.as_deref().map(|name| format!("/queue/{}", escaped(name)));
         Ok(format!("/api/v1/pop{}{}{parameters}", queue.unwrap_or_default(), partition.unwrap_or_default()))
@@ -125,6 +131,9 @@ struct Message {
     headers: Option<Value>,
     /// Only a message that has waited for earlier ones has this count.
     dead_letters_before: Option<u64>,
+    /// The length of the lease, if the pop has left it to the queue.
+    #[serde(skip)]
+    lease_seconds: Option<u64>,
     /// The payload as raw JSON, because a `Value` would round numbers.
     data: Box<RawValue>,
 }
@@ -180,15 +189,32 @@ async fn receive(
     lease: Option<u64>,
 ) -> CliResult<Vec<Message>> {
     #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
     struct Popped {
         messages: Vec<Message>,
+        lease_seconds: Option<u64>,
+        #[serde(default)]
+        conflation: bool,
+        #[serde(default)]
+        conflation_conflict: bool,
     }
     let lease = lease.map(|seconds| format!("&leaseSeconds={seconds}")).unwrap_or_default();
     let wait = if wait.is_zero() { String::new() } else { format!("&wait=true&timeout={}", wait.as_millis().max(1)) };
     // Only a pop with `details` learns that the broker has lost its database, instead of finding no messages.
     let path = format!("{target}&batch={batch}&partitions={batch}{wait}{lease}&details=true");
     let popped: Option<Popped> = broker.call(Method::GET, &path, None).await?;
-    Ok(popped.map(|popped| popped.messages).unwrap_or_default())
+    let Some(popped) = popped else { return Ok(Vec::new()) };
+    if popped.conflation_conflict {
+        // An older broker leases the messages despite the conflict. They return when the lease expires.
+        let why = if popped.conflation {
+            "The consumer group skips all but the newest message of each partition. Pass --newest-only to keep skipping, \
+             or use a new --group to receive every message."
+        } else {
+            "The consumer group receives every message. Omit --newest-only, or use a new --group."
+        };
+        return Err(Failure::Failed(why.to_owned()));
+    }
+    Ok(popped.messages.into_iter().map(|message| Message { lease_seconds: popped.lease_seconds, ..message }).collect())
 }
 
 /// The status, error and redelivery delay that an ack reports for its messages.

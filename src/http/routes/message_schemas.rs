@@ -149,6 +149,12 @@ const MESSAGE_BATCH: Schema = component(
             INTEGER,
             "With `details`: the priority that the pop has passed over, so that these messages do not starve",
         ),
+        optional("leaseSeconds", INTEGER, "With `preferLeaseTime`: the length of the lease"),
+        optional(
+            "unfinished",
+            TEXT,
+            "With `reportUnfinished`, if there are no messages: `none`, `waiting` or `arriving`",
+        ),
         optional("autopilot", AUTOPILOT, ""),
     ],
 );
@@ -169,12 +175,15 @@ pub const POP_ERROR: Schema = component(
     &[fields_of(ERROR), optional("success", FALSE, ""), optional("messages", array(&MESSAGE), "Always empty")],
 );
 
-pub const POP_RESPONSES: &[ResponseSpec] =
-    &[
-        ResponseSpec::new("200", "Messages. The list can be empty if the group or the request uses conflation")
-            .of(one_of("PopResponse", "The result of a pop.", &[MESSAGE_BATCH, POP_PAUSED])),
-        ResponseSpec::new("204", "No messages are available"),
-    ];
+pub const POP_RESPONSES: &[ResponseSpec] = &[
+    ResponseSpec::new("200", "Messages. The list can be empty with conflation or `reportUnfinished`").of(one_of(
+        "PopResponse",
+        "The result of a pop.",
+        &[MESSAGE_BATCH, POP_PAUSED],
+    )),
+    ResponseSpec::new("204", "No messages are available"),
+    ResponseSpec::new("409", "With `guardStart`: the new group would repeat finished messages"),
+];
 
 const ACK: Schema = component(
     "Acknowledgment",

@@ -11,6 +11,7 @@ pub mod history;
 pub mod letter_bursts;
 pub mod log;
 pub mod messages;
+pub mod progress;
 pub mod queues;
 pub mod spellings;
 pub mod state;

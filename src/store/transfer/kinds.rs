@@ -106,6 +106,9 @@ pub(super) const PARTITION_LIMITS: [Field; 2] = [
 ];
 /// The offset at which a partition started, or at which a queue's new partitions start. It is null instead of 0.
 pub(super) const INITIAL_OFFSET: Field = ("initialOffset", "nullif(t.initial_offset, 0)", "bigint");
+/// This is null unless a user has set the queue's lease time.
+pub(super) const DECLARED_LEASE: Field =
+    ("leaseTimeDeclared", "nullif(t.declared_lease_time = t.lease_time, false)", "bool");
 /// These fields of a replay never change, and are null if release 0.6.0 or older has stored it.
 pub(super) const LINEAGE: [Field; 3] = [
     ("failedGroup", "t.failed_group", "text"),
@@ -187,6 +190,7 @@ pub static QUEUE: Kind = Kind {
         PARTITION_LIMITS[0],
         PARTITION_LIMITS[1],
         INITIAL_OFFSET,
+        DECLARED_LEASE,
     ],
     // Files from earlier releases lack these fields.
     columns: &[
@@ -200,6 +204,7 @@ pub static QUEUE: Kind = Kind {
         ("max_concurrency_per_partition", "coalesce(r.\"maxConcurrencyPerPartition\", 0)"),
         ("max_rate_per_partition", "coalesce(r.\"maxRatePerPartition\", 0)"),
         ("initial_offset", "coalesce(r.\"initialOffset\", 0)"),
+        ("declared_lease_time", "CASE WHEN r.\"leaseTimeDeclared\" THEN r.\"leaseTime\" END"),
         ("paused_groups", "ARRAY (SELECT name FROM unnest(r.\"pausedGroups\") AS name WHERE name IS NOT NULL)"),
     ],
     keys: 1,

@@ -80,3 +80,23 @@ async fn a_program_gets_the_producers_id_and_counts_only_its_own_runs() {
     }
     assert_eq!(fs::read_to_string(folder.path().join("runs")).unwrap(), "a:2\nb:1\na:1\nb:1\n");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_neither_skips_nor_repeats_jobs_unasked() {
+    let broker = TestBroker::start().await;
+    broker.configure("jobs", json!({"ordered": false})).await;
+    for queue in ["jobs", "log"] {
+        broker.push_ids(queue, "p", ["a", "b"]).await;
+    }
+    script(
+        &broker,
+        &[
+            (0, "consume jobs -n 2", "2 completed"),
+            (1, "consume jobs -g g", "--from start"),
+            (0, "consume jobs -g g --from start -n 2", "2 completed"),
+            (0, "consume log -g g --newest-only -n 1", "1 completed"),
+            (1, "consume log -g g", "Pass --newest-only"),
+        ],
+    )
+    .await;
+}

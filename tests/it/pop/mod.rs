@@ -29,3 +29,4 @@ mod subscription;
 mod subscription_records;
 mod visibility;
 mod wake_ups;
+mod worker_rules;

@@ -157,6 +157,7 @@ async fn receive(
         wants_details: false,
         fallback_deliveries_max: 0,
         low_priority_batch: None,
+        worker: Default::default(),
     }));
     let Some(answer) = Box::pin(broker.pop(&mut call)).await?.and_then(|popped| popped.delivery) else {
         return Ok(None);
