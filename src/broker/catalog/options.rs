@@ -218,6 +218,11 @@ impl ConfigureRequest {
         self.text("namespace", &defaults.namespace, &mut o.namespace)?;
         self.text("task", &defaults.task, &mut o.task)?;
         self.integer("leaseTime", defaults.lease_time, &mut o.lease_time)?;
+        if let Some(given) = self.settings.get("leaseTime") {
+            // Queen MQ's clients replace the options, and send the default unless their caller has chosen another value.
+            let is_default = given.is_null() || (self.mode == Mode::Replace && o.lease_time == defaults.lease_time);
+            o.declared_lease_time = (!is_default).then_some(o.lease_time);
+        }
         self.integer("retryLimit", defaults.retry_limit, &mut o.retry_limit)?;
         self.integer("retryDelay", defaults.retry_delay, &mut o.retry_delay)?;
         self.backoff(defaults.retry_backoff, &mut o.retry_backoff)?;

@@ -70,7 +70,7 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
         setting("ordered", "Ordered", Kind::Switch, |o| o.ordered.into(),
             "If on, each partition goes to one consumer of a group at a time, in order. Turn it off for independent jobs, so that any number of consumers share a partition."),
         setting("leaseTime", "Lease time", seconds("60 s"), |o| o.lease_time.into(),
-            "How long a consumer has to acknowledge a batch before it is delivered again. Regent's workers ignore it, and use their own leaseSeconds."),
+            "How long a consumer has to acknowledge a batch before it is delivered again. Regent's workers use it only if you have set it, and they have no leaseSeconds."),
         setting("retryLimit", "Retry limit", Kind::Count("no retries"), |o| o.retry_limit.into(),
             "How many times a failed message is redelivered before it becomes a dead letter."),
         setting("retryDelay", "Retry delay", milliseconds(NOT_SET), |o| o.retry_delay.into(),
@@ -163,7 +163,7 @@ impl Setting {
     pub fn overridden(&self, options: &QueueOptions) -> Option<&'static str> {
         let keeps_letters = options.dead_letter_queue || options.dlq_after_max_retries;
         match self.key {
-            "leaseTime" => Some("Regent's workers use their leaseSeconds, by default 30 s"),
+            "leaseTime" => Some("Regent's workers use their leaseSeconds, then this value if you set it, then 30 s"),
             "retryDelay" if options.retry_delay <= 0 => {
                 Some("Regent's workers use their retryDelaysMs, by default about 2, 10 and 50 s")
             }
