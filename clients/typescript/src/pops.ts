@@ -1,5 +1,6 @@
 import { clock } from "./clock.js";
 import type { WorkerContext } from "./context.js";
+import type { Finding } from "./drain.js";
 import { RegentError, RequestError } from "./errors.js";
 import { Lease, type Delivery, type Lane } from "./lease.js";
 import { field } from "./responses.js";
@@ -18,6 +19,9 @@ interface Popped {
   messages: Delivery[];
   ordered: boolean;
   conflation?: boolean;
+  /** A broker that omits it has granted the lease that the pop asked for. */
+  leaseSeconds?: number;
+  unfinished?: "none" | "waiting" | "arriving";
   /** In a pop by namespace, each message has its own. A broker that omits it is too old. */
   retryLimit?: number;
   /** Only in a pop by namespace. */
@@ -32,6 +36,8 @@ export interface Pop {
 
 /** Pops for a worker, and stops it if the broker or the group cannot do what it asks. */
 export class Pops {
+  /** What the latest pop has found. */
+  finding: Finding = "pending";
   readonly #path: string;
   readonly #waitMs: number;
   readonly #loggedQueues = new Set<string>();
@@ -39,14 +45,17 @@ export class Pops {
   #topPriority = 0;
   /** The latest lease whose jobs were taken ahead of a higher priority. */
   #takenAhead: Lease | undefined;
+  /** Since when every pop has reported jobs that are on their way. */
+  #arrivingSince = Infinity;
 
   constructor(private readonly worker: WorkerContext) {
-    const { source, group, start, leaseSeconds, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
+    const { source, group, start, leaseSeconds, prefersLeaseTime, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
     this.#waitMs = untilEmpty ? SHORT_POLL_MS : POLL_MS;
     const query = [
-      `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start}${newestOnly ? "&conflation=true" : ""}`,
-      `leaseSeconds=${leaseSeconds}&details=true&fallbackMaxDeliveries=${maxDeliveries}`,
-      `wait=true&timeout=${this.#waitMs}`,
+      `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start ?? "all&guardStart=true"}`,
+      `conflation=${Boolean(newestOnly)}&strictConflation=true`,
+      `leaseSeconds=${leaseSeconds}${prefersLeaseTime ? "&preferLeaseTime=true" : ""}&details=true&fallbackMaxDeliveries=${maxDeliveries}`,
+      `wait=true&timeout=${this.#waitMs}${untilEmpty ? "&reportUnfinished=true" : ""}`,
     ];
     const name = encodeURIComponent(source.name);
     this.#path = `/api/v1/pop${source.kind === "queue" ? `/queue/${name}?` : `?namespace=${name}&`}${query.join("&")}`;
@@ -60,6 +69,7 @@ export class Pops {
     const path = `${this.#path}&batch=${batch}&partitions=${batch}${share}`;
     const popped = await http.send<Popped | undefined>("GET", path, undefined, options);
     if (popped) this.#checkConflation(popped);
+    this.finding = this.#findingOf(popped);
     if (!popped?.messages.length) return undefined;
     if (popped.retryLimit === undefined) {
       // The error stops the worker, which then hands these jobs back.
@@ -70,11 +80,19 @@ export class Pops {
         if (message.queue !== undefined) this.#logQueue(message.queue);
       }
     }
-    const lease = new Lease(popped.leaseId, popped.ordered, settings.leaseSeconds * 1000);
+    const lease = new Lease(popped.leaseId, popped.ordered, (popped.leaseSeconds ?? settings.leaseSeconds) * 1000);
     lease.priority = popped.priority ?? 0;
     this.#topPriority = popped.higherPriority ?? lease.priority;
     if (popped.higherPriority !== undefined) this.#takenAhead = lease;
     return { lease, deliveries: popped.messages };
+  }
+
+  /** Only the broker's word counts as empty. It gives none during pop maintenance, or if it is older than this client. */
+  #findingOf(popped: Popped | undefined): Finding {
+    this.#arrivingSince = popped?.unfinished === "arriving" ? Math.min(this.#arrivingSince, clock.now()) : Infinity;
+    if (popped?.messages.length) return "jobs";
+    if (popped?.unfinished === "none") return "empty";
+    return popped?.unfinished === "arriving" && clock.now() - this.#arrivingSince < this.worker.http.timeoutMs ? "arriving" : "pending";
   }
 
   #lowPriorityBatch(held: Iterable<Lane>): number {
@@ -103,10 +121,10 @@ export class Pops {
     const { source, group, newestOnly } = settings;
     const where = `${source.kind} ${source.name}`;
     if (conflation !== Boolean(newestOnly)) {
-      const problem = `the first pop of group ${group} on ${where} has fixed newestOnly as ${conflation}; pass that, or use a new group`;
-      // A program without the option may rely on a group that was set up by other means.
-      if (newestOnly == null) http.log.warnOnce(problem);
-      else this.worker.report(new RequestError(problem, 409));
+      const problem = `the first pop of group ${group} on ${where} has fixed newestOnly as ${conflation}`;
+      const keep = source.kind === "queue" ? "pass newestOnly: true" : "serve that queue alone with newestOnly: true";
+      const remedies = conflation ? `${keep} to keep skipping jobs, or use a new group to run them all` : "remove it, or use a new group";
+      this.worker.report(new RequestError(`${problem}; ${remedies}`, 409));
     }
     if (conflation && messages.some(({ partition, skipped }) => skipped && partition === "Default")) {
       http.log.warnOnce(`newestOnly skipped jobs of ${where} in the partition Default, which all jobs without a partition share`);

@@ -9,9 +9,9 @@ interface CommonOptions {
   group?: string;
   /** How many calls of the handler run at a time. Default: 1. */
   concurrency?: number;
-  /** Whether a new, named group receives the messages that already exist. Default: `all`. */
+  /** Whether a new, named group receives the messages that already exist. Default: `all`, unless that would repeat finished jobs. */
   start?: "all" | "new";
-  /** How soon the jobs of a dead worker run again. A live worker renews its leases. Default: 30. */
+  /** How soon the jobs of a dead worker run again. A live worker renews its leases. Default: the queue's `leaseTime` if set, or 30. */
   leaseSeconds?: number;
   /** How long running jobs may take to finish at shutdown. Default: 25. */
   shutdownSeconds?: number;
@@ -21,7 +21,7 @@ interface CommonOptions {
   retryDelaysMs?: readonly number[];
   /** A job whose lease has expired this often becomes a dead letter, unless the queue has its own limit. 0 means never. Default: 5. */
   maxDeliveries?: number;
-  /** Returns when no job is ready or running. Delayed jobs and those that wait for a retry stay in the queue. */
+  /** Returns when no job is ready or running: "empty" if none is left, and otherwise "pending". */
   untilEmpty?: boolean;
   /** Skips all but the newest job of each partition. It needs an ordered queue and a `group`, whose first pop fixes the choice. */
   newestOnly?: boolean;
@@ -54,11 +54,13 @@ export interface SourceName {
   name: string;
 }
 
-type WithoutDefault = "timeoutSeconds" | "newestOnly" | "signal";
+type WithoutDefault = "start" | "timeoutSeconds" | "newestOnly" | "signal";
 
 /** Checked options, with their defaults. */
 export interface Settings extends Required<Omit<CommonOptions, WithoutDefault>>, Pick<CommonOptions, WithoutDefault> {
   source: SourceName;
+  /** Whether `leaseSeconds` is only the default, which gives way to a `leaseTime` that was set on the queue. */
+  prefersLeaseTime: boolean;
   batch?: BatchLimits;
 }
 
@@ -91,10 +93,10 @@ export function workSettings(source: SourceName, options: CommonOptions): Settin
   const { timeoutSeconds, signal } = options;
   const newestOnly = flag("newestOnly", options.newestOnly);
   const group = options.group === "" ? DEFAULT_GROUP : (options.group ?? DEFAULT_GROUP);
-  const start = options.start ?? "all";
+  const start = options.start ?? undefined;
   const delays = options.retryDelaysMs ?? RETRY_DELAYS_MS;
   if (typeof group !== "string") throw new TypeError(`group must be a string, not a value of the type ${typeof group}`);
-  if (!["all", "new"].includes(start)) throw new RangeError(`start must be "all" or "new", not ${start}`);
+  if (![undefined, "all", "new"].includes(start)) throw new RangeError(`start must be "all" or "new", not ${start}`);
   if (start === "new" && group === DEFAULT_GROUP) throw new TypeError('start: "new" needs a named group');
   if (newestOnly && source.kind === "namespace") throw new TypeError("newestOnly needs a single queue, not a namespace");
   if (newestOnly && group === DEFAULT_GROUP) throw new TypeError("newestOnly needs a named group");
@@ -105,6 +107,7 @@ export function workSettings(source: SourceName, options: CommonOptions): Settin
     start,
     concurrency: integer("concurrency", options.concurrency ?? 1, 1),
     leaseSeconds: integer("leaseSeconds", options.leaseSeconds ?? 30, 1),
+    prefersLeaseTime: options.leaseSeconds == null,
     shutdownSeconds: within("shutdownSeconds", options.shutdownSeconds ?? 25, 0),
     timeoutSeconds: timeoutSeconds == null ? undefined : within("timeoutSeconds", timeoutSeconds, 0.001, TIMER_MAX_MS / 1000),
     retryDelaysMs: delays.map((delay: number) => Math.ceil(within("each of retryDelaysMs", delay, 0, DELAY_MAX_MS))),

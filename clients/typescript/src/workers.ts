@@ -7,8 +7,11 @@ import { onShutdown } from "./signals.js";
 import type { Settings } from "./work-options.js";
 import { Worker } from "./worker.js";
 
-/** Why `work` ended: `untilEmpty` found no more jobs, SIGINT or SIGTERM arrived, or the option `signal` was aborted. */
-export type WorkEnd = "empty" | "signal" | "stopped";
+/**
+ * Why `work` ended: `untilEmpty` found no unfinished job, or only jobs that cannot run now, SIGINT or SIGTERM arrived, or the option
+ * `signal` was aborted.
+ */
+export type WorkEnd = "empty" | "pending" | "signal" | "stopped";
 
 /** Resolves with a `WorkEnd`. With that as its type, programs that use it as a `Promise<void>` would no longer compile. */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any
@@ -42,7 +45,7 @@ export async function runWorkers(workers: readonly WorkerDefinition[], signal?: 
   const stopListening = onShutdown(() => shutdown.abort(), signal);
   const emptied = await Promise.all(workers.map((worker) => worker.run(shutdown.signal, drain, onFatal))).finally(stopListening);
   if (errors.length > 0) throw errors[0];
-  if (emptied.every(Boolean)) return "empty";
+  if (emptied.every(Boolean)) return drain.hasPending ? "pending" : "empty";
   return shutdown.signal.aborted && !signal ? "signal" : "stopped";
 }
 

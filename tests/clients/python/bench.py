@@ -117,8 +117,8 @@ class Bench:
         method = self.queue.work_batch if "size" in options else self.queue.work
         return self.start(lambda: method(self.handler(handler or self.note), stop=self.stop, **options))
 
-    def drain(self, handler=None, **options):
-        equal(self.work(handler, until_empty=True, **options).result(TIMEOUT), "empty")
+    def drain(self, handler=None, ending="empty", **options):
+        equal(self.work(handler, until_empty=True, **options).result(TIMEOUT), ending)
 
     def complete(self, handler=None, **options):
         worker = self.work(handler, **options)

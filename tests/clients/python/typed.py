@@ -31,4 +31,4 @@ assert_type(events.status(7, partition=7), JobStatus | None)
 events.push("deleted")  # type: ignore[arg-type]
 events.declare(ordered=False, retry_delay="5s", retry_limit=3)
 events.declare(retry_limits=3)  # type: ignore[call-arg]
-assert_type(events.work_batch(lambda jobs: jobs[0].is_last_attempt, halve=False), Literal["empty", "signal", "stopped"])
+assert_type(events.work_batch(lambda jobs: jobs[0].is_last_attempt, halve=False), Literal["empty", "pending", "signal", "stopped"])

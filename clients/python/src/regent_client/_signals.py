@@ -6,8 +6,9 @@ from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple, Protocol
 
 HANDLED = (signal.SIGINT, signal.SIGTERM)
-Ending = Literal["empty", "signal", "stopped"]
-"""Why `work` has returned: `until_empty` found no more jobs, the process received SIGINT or SIGTERM, or the event `stop` was set."""
+Ending = Literal["empty", "pending", "signal", "stopped"]
+"""Why `work` has returned: `until_empty` found no unfinished job, or only jobs that cannot run now, the process received SIGINT or
+SIGTERM, or the event `stop` was set."""
 
 
 class Stop(Protocol):

@@ -126,7 +126,7 @@ class Source(BaseSource[T]):
         """Runs jobs in threads until the event `stop` is set. Without `stop`, a call in the main thread handles SIGINT and SIGTERM.
 
         A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
-        broker refuses it. It returns why it has ended: "empty", "signal" or "stopped".
+        broker refuses it. It returns why it has ended: "empty", "pending", "signal" or "stopped".
         """
         return self._client.work(self.worker(handler, **options), stop=stop)
 

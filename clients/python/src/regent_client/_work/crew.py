@@ -83,7 +83,9 @@ class Crew:
         """Raises the failure, if any. A signal counts also while the last acks are sent, because the program would never learn of it."""
         if self.failure is not None:
             raise self.failure
-        return self._shutdown.ending if self._is_stopping() else "empty"
+        if self._is_stopping():
+            return self._shutdown.ending
+        return "empty" if all(consumer.finding == "empty" for consumer in self._draining) else "pending"
 
     def _is_stopping(self) -> bool:
         self._was_requested = self._was_requested or self._shutdown.is_requested()
@@ -95,4 +97,5 @@ class Crew:
         if is_busy or self._was_busy:
             self._busy_at = now
         self._was_busy = is_busy
-        return self._draining if not is_busy and all(consumer.empty_at >= self._busy_at for consumer in self._draining) else ()
+        is_done = all(consumer.empty_at >= self._busy_at and consumer.finding != "arriving" for consumer in self._draining)
+        return self._draining if is_done and not is_busy else ()

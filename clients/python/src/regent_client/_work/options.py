@@ -32,9 +32,9 @@ class WorkOptions(TypedDict, total=False):
     concurrency: int
     """How many handlers run at a time. Default: 1."""
     start: Literal["all", "new"]
-    """Whether a new, named group receives the messages that already exist. Default: `all`."""
+    """Whether a new, named group receives the messages that already exist. Default: `all`, unless that would repeat finished jobs."""
     lease_seconds: int
-    """How soon the jobs of a dead worker run again. A live worker renews its leases. Default: 30."""
+    """How soon the jobs of a dead worker run again. A live worker renews its leases. Default: the queue's `lease_time` if set, or 30."""
     shutdown_seconds: float
     """How long running jobs may take to finish at shutdown. Default: 25."""
     timeout_seconds: float | None
@@ -46,7 +46,7 @@ class WorkOptions(TypedDict, total=False):
     around: Around | None
     """A function of the job, or of a batch's list of jobs, that returns a context manager in which the handler runs."""
     until_empty: bool
-    """Return when no job is ready. Delayed jobs, and those that wait for a retry, stay in the queue."""
+    """Return when no job is ready or running: "empty" if none is left, and otherwise "pending"."""
     newest_only: bool
     """Run only the newest job of each partition. It needs an ordered queue and a named group, whose first pop fixes the choice."""
 
@@ -73,8 +73,10 @@ class Plan:
     halve: bool = True
     group: str = DEFAULT_GROUP
     concurrency: int = 1
-    start: str = "all"
+    start: str | None = None
     lease_seconds: int = 30
+    # Whether `lease_seconds` is only the default, which gives way to a lease time that was set on the queue.
+    prefers_lease_time: bool = False
     shutdown_seconds: float = 25
     timeout_seconds: float = math.inf
     retry_delays: Sequence[float | timedelta] = (*(2 * 5**n for n in range(9)), DELAY_MAX)
@@ -96,6 +98,7 @@ class Plan:
                 given[name] = int(value)
         if isinstance(given.get("wait"), timedelta):
             given["wait"] = given["wait"].total_seconds()
+        given["prefers_lease_time"] = "lease_seconds" not in given
         return cls(source, codec, handler, is_batch, given.pop("size", 100 if is_batch else 1), **given)
 
     def __post_init__(self) -> None:
@@ -104,7 +107,7 @@ class Plan:
         delays = self.retry_delays
         for name, is_valid, expected in (
             ("group", isinstance(self.group, str), "a string"),
-            ("start", self.start in ("all", "new"), "'all' or 'new'"),
+            ("start", self.start in (None, "all", "new"), "'all' or 'new'"),
             ("concurrency", isinstance(self.concurrency, int) and self.concurrency > 0, "a positive integer"),
             ("lease_seconds", isinstance(self.lease_seconds, int) and self.lease_seconds > 0, "a positive integer"),
             ("max_deliveries", isinstance(self.max_deliveries, int) and self.max_deliveries >= 0, "an integer of 0 or more"),

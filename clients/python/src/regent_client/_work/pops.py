@@ -1,6 +1,6 @@
 import math
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote, urlencode
 
 from .._api import Api, Response, Steps
@@ -16,6 +16,8 @@ DRAIN_POLL_SECONDS = 0.5
 LOGGED_QUEUES_MAX = 10_000
 # While a higher priority waits, lower ones get one in this many slots.
 SLOTS_PER_LOW_PRIORITY_SLOT = 5
+# What a pop has found out about the group's jobs: none is left, some are on their way, or others are unfinished.
+Finding = Literal["empty", "arriving", "pending"]
 
 
 class Pops:
@@ -26,12 +28,15 @@ class Pops:
         self.seconds = DRAIN_POLL_SECONDS if plan.until_empty else POLL_SECONDS
         query = {
             "consumerGroup": plan.group,
-            "subscriptionMode": plan.start,
+            "subscriptionMode": plan.start or "all",
             "leaseSeconds": plan.lease_seconds,
             "fallbackMaxDeliveries": plan.max_deliveries,
             "timeout": int(self.seconds * 1000),
-            **({"conflation": "true"} if plan.newest_only else {}),
+            "conflation": "true" if plan.newest_only else "false",
+            "strictConflation": "true",
         }
+        switches = {"guardStart": not plan.start, "preferLeaseTime": plan.prefers_lease_time, "reportUnfinished": plan.until_empty}
+        query |= {name: "true" for name, is_on in switches.items() if is_on}
         name = quote(plan.source.name, safe="")
         route = f"/queue/{name}?" if plan.source.kind == "queue" else f"?namespace={name}&"
         self._path = f"/api/v1/pop{route}{urlencode(query, quote_via=quote)}&wait=true&details=true"
@@ -39,10 +44,14 @@ class Pops:
         self._top_priority = 0
         # The latest lease whose jobs were taken ahead of a higher priority.
         self._taken_ahead: Lease | None = None
+        self.finding: Finding = "pending"
+        # When the latest pop began, and since when every pop has reported jobs that are on their way.
+        self._sent_at, self._arriving_since = 0.0, math.inf
         self._warned: set[str] = set()
         self._logged_queues: set[str] = set()
 
     def send(self, batch: int, held: Iterable[Lane], now: float) -> Steps[Any]:
+        self._sent_at = now
         path = f"{self._path}&batch={batch}&partitions={batch}"
         if self._plan.source.kind == "namespace":
             path += f"&lowPriorityBatch={self._low_priority_batch(held, now)}"
@@ -68,6 +77,7 @@ class Pops:
     def inspect(self, popped: Json) -> RegentError | None:
         """Returns the reason why the worker cannot go on, if there is one."""
         plan, messages = self._plan, popped["messages"]
+        self._note_unfinished(popped.get("unfinished"))
         if "priority" in popped:
             self._top_priority = popped["higherPriority" if "higherPriority" in popped else "priority"]
         if messages and "retryLimit" not in popped:
@@ -76,12 +86,22 @@ class Pops:
         if plan.source.kind == "namespace":
             self._log_queues(messages)
         if plan.newest_only and popped.get("conflationConflict"):
-            return RequestError(f"group {plan.group} has already read {plan.source} without newest_only, so use a new group", 409)
+            return RequestError(f"group {plan.group} has already read {plan.source} without newest_only; omit it or use a new group", 409)
         if popped.get("conflation") and not plan.newest_only:
-            self._warn_once(f"group {plan.group} skips older jobs, because its first pop chose newest_only")
+            problem = f"group {plan.group} skips older jobs of {plan.source}, because its first pop chose newest_only"
+            keep = "pass newest_only=True" if plan.source.kind == "queue" else "serve that queue alone with newest_only=True"
+            return RequestError(f"{problem}; {keep} to keep skipping jobs, or use a new group to run them all", 409)
         if popped.get("conflation") and any(one.get("skipped") and one["partition"] == "Default" for one in messages):
             self._warn_once("newest_only skipped jobs in the partition Default, which all jobs without a partition share")
         return None
+
+    def _note_unfinished(self, unfinished: str | None) -> None:
+        """Only the broker's word counts as empty. It gives none during pop maintenance, or if it is older than this client."""
+        self._arriving_since = min(self._arriving_since, self._sent_at) if unfinished == "arriving" else math.inf
+        if unfinished == "arriving" and self._sent_at - self._arriving_since < self._api.timeout:
+            self.finding = "arriving"
+        else:
+            self.finding = "empty" if unfinished == "none" else "pending"
 
     def _log_queues(self, messages: list[Json]) -> None:
         """A queue joins a namespace by its name alone, so the handler may get jobs that nobody meant for it."""
