@@ -87,7 +87,7 @@ export class Acks {
   }
 
   async #flush(acks: Ack[]): Promise<void> {
-    const deadline = clock.now() + this.worker.settings.leaseSeconds * 1000;
+    const deadline = clock.now() + longestLeaseMs(acks);
     try {
       for (let rest = await this.#send(acks); rest.length > 0; rest = await this.#send(rest)) {
         if (clock.now() > deadline) throw new UnavailableError("the broker could not store acks, so their jobs will run again");
@@ -111,7 +111,7 @@ export class Acks {
     const { http, settings, closed } = this.worker;
     const body = `{"consumerGroup":${JSON.stringify(settings.group)},"acknowledgments":${jsonArray(acks)}}`;
     const accepts = (results: unknown) => Array.isArray(results) && results.length === acks.length;
-    const options = { purpose: "work", accepts, totalMs: settings.leaseSeconds * 1000, signal: closed } as const;
+    const options = { purpose: "work", accepts, totalMs: longestLeaseMs(acks), signal: closed } as const;
     const results = await http.send<Result[]>("POST", "/api/v1/ack/batch", body, options);
     const again: Ack[] = [];
     const rejections = new Set<Result["error"]>();
@@ -130,6 +130,11 @@ export class Acks {
     if (rejections.size > 0) http.log.warn(`acks were rejected, so their jobs may run again: ${[...rejections].slice(0, 3).join("; ")}`);
     return again;
   }
+}
+
+/** An ack is worth repeating for as long as its lease would keep the job from other workers. */
+function longestLeaseMs(acks: Ack[]): number {
+  return acks.reduce((longest, { lane }) => Math.max(longest, lane.lease.durationMs), 0);
 }
 
 /** The offset names the message exactly, even if its id repeats or has expired. */

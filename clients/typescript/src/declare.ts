@@ -43,7 +43,7 @@ export interface QueueOptions {
   deadLetterQueue?: boolean;
   dlqAfterMaxRetries?: boolean;
   encryptionEnabled?: boolean;
-  /** It applies to other consumers, because a worker has its own `leaseSeconds`. */
+  /** How soon the jobs of a dead worker run again, unless the worker has its own `leaseSeconds`. */
   leaseTime?: number | string;
   delayedProcessing?: number | string;
   windowBuffer?: number | string;

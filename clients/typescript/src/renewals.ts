@@ -48,9 +48,9 @@ export class Renewals {
   }
 
   async #renew(lease: Lease): Promise<void> {
-    const { http, settings, closed } = this.worker;
+    const { http, closed } = this.worker;
     const sentAt = clock.now();
-    const body = JSON.stringify({ seconds: settings.leaseSeconds });
+    const body = JSON.stringify({ seconds: lease.durationMs / 1000 });
     const options = { purpose: "work", accepts: hasField("success"), totalMs: lease.expiresAt - sentAt, signal: closed } as const;
     for (const action of lease.beforeRenewal.splice(0)) action();
     try {

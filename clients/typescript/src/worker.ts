@@ -148,7 +148,7 @@ export class Worker implements WorkerContext {
       const popped = await pops.next(batch, this.#backlog.open, this.#polling.signal);
       if (popped?.deliveries.length !== batch) this.#pace.decay();
       if (popped) this.#accept(popped);
-      endPop?.(popped !== undefined);
+      endPop?.(pops.finding);
       if (this.drain?.isEmpty(this)) {
         if (await this.#awaitOthers(this.drain)) return true;
       } else if (!popped) await this.#afterEmptyPop();

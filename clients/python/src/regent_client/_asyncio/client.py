@@ -127,7 +127,7 @@ class AsyncSource(BaseSource[T]):
         """Runs jobs until it is cancelled, or the event `stop` is set. Without `stop`, SIGINT and SIGTERM stop it.
 
         A handler completes its job by returning, and fails it by raising. The worker outlasts outages, but raises `RequestError` if the
-        broker refuses it. It returns why it has ended: "empty", "signal" or "stopped".
+        broker refuses it. It returns why it has ended: "empty", "pending", "signal" or "stopped".
         """
         return await self._client.work(self.worker(handler, **options), stop=stop)
 

@@ -69,7 +69,8 @@ class Acks:
         self._sent = [self._waiting.popleft() for _ in range(fitting(ack.json for ack in self._waiting))]
         body = f'{{"consumerGroup":{encode(self._plan.group)},"acknowledgments":[{",".join([ack.json for ack in self._sent])}]}}'
         read = read_rows(len(self._sent), "success")
-        return Exchange(self._api.send("POST", "/api/v1/ack/batch", body, read, "work", total=self._plan.lease_seconds), self._answered)
+        total = max(ack.lane.lease.seconds for ack in self._sent)
+        return Exchange(self._api.send("POST", "/api/v1/ack/batch", body, read, "work", total=total), self._answered)
 
     def _answered(self, answer: list[Json] | Exception, now: float) -> None:
         sent, self._sent = self._sent, []
@@ -87,7 +88,7 @@ class Acks:
         if again:
             self._waiting.extendleft(reversed(again))
             self.postpone(now + RETRY_SECONDS)
-            while self._waiting and self._waiting[0].added_at + self._plan.lease_seconds < now:
+            while self._waiting and self._waiting[0].added_at + self._waiting[0].lane.lease.seconds < now:
                 errors.append("the broker could not store them in time")
                 self._close(self._waiting.popleft(), "retryable", now)
         if errors:

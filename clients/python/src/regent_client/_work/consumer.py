@@ -16,7 +16,7 @@ from .lease import Lane, Lease
 from .options import Plan
 from .outcome import INTERRUPTED, NOT_COMMITTED, NOT_STARTED, describe, nack_for
 from .pace import BATCH_MAX, Pace
-from .pops import Pops
+from .pops import Finding, Pops
 from .postponements import Postponements
 from .run import Run, WrongForm, level
 from .suspects import WAITS_ITS_TURN, Suspects
@@ -70,6 +70,10 @@ class Consumer:
     @property
     def is_busy(self) -> bool:
         return bool(self._backlog or self._acks or self._locked_acks)
+
+    @property
+    def finding(self) -> Finding:
+        return self._pops.finding
 
     def exchanges(self, now: float) -> list[Exchange]:
         self._tick_if_due(now)
@@ -187,7 +191,8 @@ class Consumer:
             self._pace.decay()
         if deliveries:
             self._tick_if_due(now)
-            lease = Lease(popped["leaseId"], popped.get("ordered", False), self.plan.lease_seconds, now, self._stalled)
+            seconds = popped.get("leaseSeconds", self.plan.lease_seconds)
+            lease = Lease(popped["leaseId"], popped.get("ordered", False), seconds, now, self._stalled)
             self._pops.note_priority(lease, popped)
             self._accept(lease, deliveries, now)
         elif now - self._popped_at < self._pops.seconds / 2:
@@ -335,7 +340,7 @@ class Consumer:
                 while lease.unchecked:
                     self._report(*lease.unchecked.pop(), None, False, now)
                 lease.renewing = True
-                path, body = f"/api/v1/lease/{lease.id}/extend", encode({"seconds": self.plan.lease_seconds})
+                path, body = f"/api/v1/lease/{lease.id}/extend", encode({"seconds": lease.seconds})
                 steps = self._api.send("POST", path, body, read_object("success"), "work", total=lease.expires_at - now)
                 self._renewals.append(Exchange(steps, partial(self._renewed, lease, now)))
 

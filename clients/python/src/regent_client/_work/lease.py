@@ -17,7 +17,7 @@ class Lease:
     """The lease of one pop."""
 
     def __init__(self, id: str, ordered: bool, seconds: float, now: float, stalled: float = 0) -> None:
-        self.id, self.ordered, self._seconds = id, ordered, seconds
+        self.id, self.ordered, self.seconds = id, ordered, seconds
         self.received_at, self.expires_at = now, now + seconds
         # The response may have waited unread for as long as the process was stalled.
         self._confirmed_at = now - stalled
@@ -41,17 +41,17 @@ class Lease:
         return [Lane(self, key, part, len(part)) for key, part in parts.items()]
 
     def is_due(self, now: float) -> bool:
-        return not self.renewing and self._confirmed_at + self._seconds / 3 < now < self.expires_at
+        return not self.renewing and self._confirmed_at + self.seconds / 3 < now < self.expires_at
 
     def holds_jobs(self, now: float) -> bool:
         """Whether the renewal is so late that no job should start before it. Handlers that block keep requests from getting out."""
-        if now < self._confirmed_at + self._seconds / 2:
+        if now < self._confirmed_at + self.seconds / 2:
             return False
         self._late_since = min(self._late_since, now)
         return now < self._late_since + HOLD_SECONDS
 
     def renewed(self, sent_at: float) -> None:
-        self._confirmed_at, self.expires_at, self._late_since = sent_at, sent_at + self._seconds, math.inf
+        self._confirmed_at, self.expires_at, self._late_since = sent_at, sent_at + self.seconds, math.inf
 
     def end(self) -> None:
         self.expires_at = -math.inf
