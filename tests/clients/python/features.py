@@ -192,7 +192,7 @@ def draining_leaves_delayed_and_retrying_jobs(t):
 
     t.push(*(names := [f"a{n:02}" for n in range(30)]), "b")
     t.call(t.queue.push("later", delay=3600))
-    t.drain(handle, concurrency=3, retry_delays=[3600])
+    t.drain(handle, "pending", concurrency=3, retry_delays=[3600])
     equal((sorted(t.seen), t.depth()), ([*names, "b"], 1))
 
 
@@ -209,7 +209,8 @@ def draining_keeps_a_job_after_a_shutdown_or_a_lost_lease(t):
     until(lambda: t.seen)
     t.shut_down(worker)
     gateway.faults["lease"].append(respond(200, {"success": False}))
-    t.drain(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), lease_seconds=4)
+    # The job returns when its lease has expired, which may be before the worker ends.
+    t.work(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), until_empty=True, lease_seconds=4).result(TIMEOUT)
     t.complete()
     equal((t.seen, t.dead()), (["a"] * 3, {}))
 
