@@ -39,16 +39,17 @@ const AWAITED_QUEUES: &str = concat!(
     queues_in!("staged", "queen.staged_messages"),
     ", ",
     queues_in!("timed", "queen.timers"),
-    " SELECT u.queue FROM (SELECT queue FROM staged UNION SELECT queue FROM timed \
-         UNION SELECT queue::text COLLATE \"C\" FROM queen.staged_timers WHERE tenant = $1) u \
+    ", ",
+    queues_in!("changed", "queen.staged_timers"),
+    " SELECT u.queue FROM (SELECT queue FROM staged UNION SELECT queue FROM timed UNION SELECT queue FROM changed) u \
        LEFT JOIN LATERAL (SELECT namespace, task FROM queen.queues WHERE tenant = $1 AND name = u.queue LIMIT 1) q ON true \
      WHERE ($2::text IS NULL OR coalesce(q.namespace, split_part(u.queue, '.', 1)) = $2) \
        AND ($3::text IS NULL OR coalesce(q.task, split_part(u.queue, '.', 2)) = $3)"
 );
 
-const HAS_STAGED: &str = "SELECT EXISTS (SELECT FROM unnest($2::text[]) AS u (queue), \
-         LATERAL (SELECT FROM queen.staged_messages WHERE tenant = $1 AND queue = u.queue LIMIT 1) s) \
-       OR EXISTS (SELECT FROM queen.staged_timers WHERE tenant = $1 AND queue = ANY ($2))";
+const HAS_STAGED: &str = "SELECT EXISTS (SELECT FROM unnest($2::text[]) AS u (queue) \
+     WHERE (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND queue = u.queue LIMIT 1) \
+       OR (SELECT true FROM queen.staged_timers WHERE tenant = $1 AND queue = u.queue LIMIT 1))";
 
 /// A schedule never ends, so it does not count. More timers than the sample may hide one that does.
 const HAS_DELAYED: &str = "SELECT EXISTS (SELECT FROM unnest($2::text[]) AS u (queue), \
