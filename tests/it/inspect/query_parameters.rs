@@ -37,7 +37,7 @@ fn keys(name: &str, functions: &BTreeMap<String, String>, seen: &mut BTreeSet<St
     let Some(text) = functions.get(name).filter(|_| seen.insert(name.to_owned())) else { return BTreeSet::new() };
     // `query.text("key")`, `instant_of(query, "key")`, and closures that take the key alone.
     let read = Regex::new(
-        r#"(?:query|\)\?)\s*\.(?:text|name|given|integer|duration|boolean)\("(\w+)"|instant_of\(&?query, "(\w+)"|\b(?:name|label|positive|number)\("(\w+)""#,
+        r#"(?:query|\)\?)\s*\.(?:text|name|given|integer|duration|boolean)\("(\w+)"|instant_of\(&?query, "(\w+)"|\b(?:name|label|positive|number|flag)\("(\w+)""#,
     )
     .unwrap();
     let mut keys: BTreeSet<String> = read

@@ -119,19 +119,21 @@ async fn a_reason_opens_only_with_its_key_and_only_if_the_broker_encrypted_it() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_encrypts_reasons_for_their_destination() {
-    let source = keyed("1").await;
-    source.configure("q", json!({ "encryptionEnabled": true })).await;
-    bury(&source, "q", "p", CARD).await;
-    let (sealed, decrypted) = (export(&source, &[]).await, export(&source, &["--decrypt"]).await);
-    assert!(!sealed.contains(CARD) && decrypted.contains(CARD));
     let tenant = "00000000-0000-0000-0000-0000000000aa";
+    let source = TestBroker::tuned(Road::Fused, |config| {
+        (config.security.encryption_key, config.authentication.tenancy_header) = (key("1"), true);
+    })
+    .await;
+    let customer = source.with(&[("x-queen-tenant", tenant)]);
+    customer.configure("q", json!({ "encryptionEnabled": true })).await;
+    bury(&customer, "q", "p", CARD).await;
+    let sealed = export(&source, &["--tenant", tenant]).await;
+    let decrypted = export(&source, &["--tenant", tenant, "--decrypt"]).await;
+    assert!(!sealed.contains(CARD) && decrypted.contains(CARD));
     for (digit, file) in [("1", sealed), ("2", decrypted)] {
-        let target = TestBroker::tuned(Road::Fused, |config| {
-            (config.security.encryption_key, config.authentication.tenancy_header) = (key(digit), true);
-        })
-        .await;
-        import(&target, &["--tenant", tenant], &file).await;
-        assert_eq!(listed(&target.with(&[("x-queen-tenant", tenant)])).await, [CARD]);
+        let target = keyed(digit).await;
+        import(&target, &[], &file).await;
+        assert_eq!(listed(&target).await, [CARD]);
         assert!(!is_readable(&target.db).await);
     }
 }

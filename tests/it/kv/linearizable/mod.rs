@@ -48,7 +48,10 @@ fn of_key(random: &mut StdRng, name: &str, seen: i64) -> Value {
         _ => json!({ "op": "incr", "delta": value % 100, "max": 700_000 }),
     };
     (asked["ns"], asked["key"]) = (json!("n"), json!(name));
-    (asked["forever"], asked["required"]) = (json!(true), json!(random.random_bool(0.3)));
+    asked["required"] = json!(random.random_bool(0.3));
+    if asked["op"] != "delete" {
+        asked["forever"] = json!(true);
+    }
     asked
 }
 
