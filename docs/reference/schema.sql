@@ -30,7 +30,7 @@
 -- 1. Queues and the log
 -- =========================================================================================================================================
 
--- One row per queue, with its tenant, labels and options. removed_options lists those that configure has recently reset by omission.
+-- One row per queue, with its tenant, labels and options. removed_options lists those that configure has recently reset by omission. Workers use lease_time only while it equals declared_lease_time.
 CREATE TABLE queen.queues (
     id                              integer GENERATED ALWAYS AS IDENTITY,
     tenant                          uuid NOT NULL DEFAULT queen.default_tenant(),
@@ -78,6 +78,7 @@ CREATE TABLE queen.queues (
     max_concurrency_per_partition   integer NOT NULL DEFAULT 0,
     max_rate_per_partition          double precision NOT NULL DEFAULT 0,
     initial_offset                  bigint NOT NULL DEFAULT 0,
+    declared_lease_time             integer,
     PRIMARY KEY (id),
     UNIQUE (tenant, name),
     CONSTRAINT partition_limits_need_unordered
@@ -609,6 +610,16 @@ CREATE TABLE queen.staged_timers (
 CREATE INDEX staged_timers_names ON queen.staged_timers (tenant, queue, key);
 CREATE TRIGGER admit BEFORE INSERT ON queen.staged_timers FOR EACH STATEMENT
     EXECUTE FUNCTION queen.admit_application();
+
+-- The request ids with which timers were scheduled in the last ten minutes, by which a broker recognises a repeated request.
+CREATE TABLE queen.timer_requests (
+    request_id  uuid NOT NULL,
+    timer       bigint NOT NULL,
+    accepted_at timestamptz NOT NULL DEFAULT now()
+) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05);
+ALTER TABLE queen.timer_requests REPLICA IDENTITY FULL;
+CREATE INDEX timer_requests_by_id ON queen.timer_requests (request_id, timer);
+CREATE INDEX timer_requests_by_time ON queen.timer_requests (accepted_at);
 
 -- A recent count of each tenant's timers, which spares delayed pushes from counting them for the quota.
 CREATE UNLOGGED TABLE queen.timer_counts (
