@@ -57,7 +57,8 @@ def fill_pauses(stand: Stand) -> None:
 
 def replay(stand: Stand, queue: str) -> None:
     """Replays the queue's only dead letter for all groups."""
-    same(stand.api("POST", f"dlq/{dead_letter(stand, queue)['id']}/replay", {"onlyFailedGroup": False})["result"], "moved", f"the replay in {queue}")
+    replayed = stand.api("POST", f"dlq/{dead_letter(stand, queue)['id']}/replay", {"onlyFailedGroup": False})
+    same(replayed["result"], "moved", f"the replay in {queue}")
 
 
 def fill_replays(stand: Stand) -> None:

@@ -29,6 +29,8 @@ pub struct Message {
     pub attempt: Option<i64>,
     pub failures: Option<i64>,
     pub skipped: Option<i64>,
+    /// Present with `details=true`, after the first attempt.
+    pub suspect: Option<bool>,
     /// Present in a pop by label with `details=true`.
     pub retry_limit: Option<i64>,
 }

@@ -189,7 +189,11 @@ async fn bad_values_leave_the_letter_in_place() {
     let paths = [single.as_str(), &format!("{}/retry", address(&partition, "a")), "/api/v1/dlq/replay"];
     for value in [json!("true"), json!(1)] {
         for path in paths {
-            let text = broker.post_json(path, &json!({"onlyFailedGroup": value})).await.expect(400).text;
+            let mut body = json!({"onlyFailedGroup": value});
+            if path == "/api/v1/dlq/replay" {
+                body["queue"] = json!("q");
+            }
+            let text = broker.post_json(path, &body).await.expect(400).text;
             assert!(text.contains("onlyFailedGroup must"), "{text}");
         }
     }
