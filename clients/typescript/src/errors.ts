@@ -1,3 +1,4 @@
+import { types } from "node:util";
 import { checkOptions } from "./known-options.js";
 import type { PushResult } from "./message.js";
 import { flag } from "./values.js";
@@ -101,6 +102,7 @@ export class RetryLater extends Error {
    */
   constructor(delayMs: number, options?: { wholePartition?: boolean }) {
     super(`retry in ${delayMs} ms`);
+    if (types.isDate(delayMs)) throw new TypeError("RetryLater needs milliseconds, not a Date; pass date.getTime() - Date.now()");
     checkOptions("RetryLater", options ?? {}, ["wholePartition"]);
     this.wholePartition = flag("wholePartition", options?.wholePartition);
     // The delay often comes from another server's `Retry-After`, and an error would fail the job.

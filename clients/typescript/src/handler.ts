@@ -1,4 +1,5 @@
 // Combines the application's parser, wrapper and handler into one function.
+import { types } from "node:util";
 import type { BatchJob, DeliveredJob, RunningJob } from "./job.js";
 import type { Around } from "./work-options.js";
 
@@ -39,6 +40,7 @@ export function batchHandler<T>(handler: (jobs: BatchJob<T>[]) => unknown, parse
 
 function checkFunctions(handler: unknown, around: unknown): void {
   if (typeof handler !== "function") throw new TypeError("the first argument of work must be the handler");
+  if (types.isGeneratorFunction(handler)) throw new TypeError("the handler is a generator, whose code would never run");
   if (around && typeof around !== "function") throw new TypeError("around must be a function");
 }
 

@@ -1,5 +1,6 @@
 import { validateHeaderName, validateHeaderValue } from "node:http";
 import { unescape } from "node:querystring";
+import { isDeepStrictEqual } from "node:util";
 import { clearTimeout, clock, setTimeout, sleep } from "./clock.js";
 import { errorText } from "./error-text.js";
 import { AuthError, UnavailableError } from "./errors.js";
@@ -64,6 +65,15 @@ export class Http {
     if (options.ca && !urls.some((url) => url.startsWith("https:"))) throw new TypeError("ca has no effect without an https:// url");
     if (!(this.timeoutMs > 0 && this.timeoutMs < 2 ** 31)) throw new RangeError("timeoutMs must be positive, and at most 24 days");
     this.#brokers = urls.map((url) => brokerAt(new URL(url), options));
+  }
+
+  /** Whether both send to the same brokers, with the same token and tenant. */
+  sendsLike(other: Http): boolean {
+    const route = (http: Http) => {
+      const { token, headers } = http.#options;
+      return [http.#brokers.map(({ url }) => url).sort(), token ?? process.env.REGENT_TOKEN, new Headers(headers).get("x-queen-tenant")];
+    };
+    return this === other || isDeepStrictEqual(route(this), route(other));
   }
 
   /** Returns the parsed response, or undefined if it has no body. */

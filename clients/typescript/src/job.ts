@@ -4,7 +4,7 @@ import type { WorkerContext } from "./context.js";
 import { TransactionError, ungroup } from "./errors.js";
 import { copy, encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
-import { ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
+import { checkSenders, ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
 import type { Evaluate } from "./receipts.js";
 import { hasField } from "./responses.js";
 import { ackAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
@@ -222,6 +222,7 @@ export class RunningJob implements BatchJob {
   }
 
   async ackAndPush(...messages: Message[]): Promise<void> {
+    checkSenders(messages, this.#worker.http);
     const { transactionId, partitionId, leaseId, consumerGroup, offset } = this.delivery;
     const ack = { type: "ack", transactionId, partitionId, leaseId, consumerGroup, offset };
     const pushes = messages.filter((message) => !message.key).map((message) => ({ type: "push", ...message }));

@@ -1,5 +1,6 @@
 import { randomUUIDv7 } from "node:crypto";
 import { types } from "node:util";
+import type { Http } from "./http.js";
 import { flag, optionalText, text, textHeaders, type Name } from "./values.js";
 
 export interface MessageOptions {
@@ -35,6 +36,9 @@ export interface PushResult {
   /** A `buffered` message is on the broker's disk until the database returns. A `staged` one commits with your transaction. */
   status: "queued" | "duplicate" | "buffered" | "staged";
 }
+
+/** The client of each message that `queue.message` has returned. */
+export const senders = new WeakMap<object, Http>();
 
 export const ORIGINAL_ID_HEADER = "queen-original-transaction-id";
 const WAIT_HEADER = "queen-wait";
@@ -88,6 +92,13 @@ function without(headers: Message["headers"], names: string[]): Message["headers
 
 export function checkPayload(payload: unknown): void {
   if (payload === undefined) throw new TypeError("data must be a JSON value, not undefined");
+  if (senders.has(payload as object)) throw new TypeError("pass a prepared message to job.ackAndPush, or its data and options to push");
+}
+
+/** One commit has one broker and one tenant, so the message of another client would reach the wrong queue. */
+export function checkSenders(messages: Message[], http: Http): void {
+  const foreign = messages.find((message) => senders.get(message)?.sendsLike(http) === false);
+  if (foreign) throw new TypeError(`the message for ${foreign.queue} comes from a client with another url, token or tenant than the worker's`);
 }
 
 export function keyText(given: unknown): string {

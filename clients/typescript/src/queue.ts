@@ -3,7 +3,16 @@ import type { Services } from "./context.js";
 import { declaration, declareQueue, type QueueOptions } from "./declare.js";
 import type { Parse } from "./handler.js";
 import { checkOptions, type NoOptions } from "./known-options.js";
-import { checkPayload, headersToSend, keyText, MESSAGE_OPTIONS, type Message, type MessageOptions, type PushResult } from "./message.js";
+import {
+  checkPayload,
+  headersToSend,
+  keyText,
+  MESSAGE_OPTIONS,
+  senders,
+  type Message,
+  type MessageOptions,
+  type PushResult,
+} from "./message.js";
 import type { Outbox } from "./outbox.js";
 import { JobSource } from "./source.js";
 import { lookUp, type JobStatus } from "./status.js";
@@ -45,7 +54,9 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
   /** Prepares a message for `job.ackAndPush`. */
   message(data: Pushed, options: MessageOptions = {}): Message<Pushed> {
     checkOptions("message", options, MESSAGE_OPTIONS);
-    return this.outbox.message(this.name, data, options);
+    const message = this.outbox.message(this.name, data, options);
+    senders.set(message, this.services.http);
+    return message;
   }
 
   /** Pushes one message. Concurrent pushes share a request, and keep the order of their calls. */

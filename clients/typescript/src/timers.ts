@@ -27,9 +27,10 @@ export function timerPayload(data: unknown): string {
   return Buffer.from(encode(data)).toString("base64");
 }
 
-/** The timers for those messages that have a key, which the push route does not accept. */
+/** The timers for those messages that have a key, which the push route does not accept. Of several with one key, the last counts. */
 export function timersFor(messages: Message[]): TimerOperation[] {
-  return messages.flatMap(({ queue, key, transactionId: txn, payload, partition, headers, delayMs = 0, deliverAt }) => {
+  const latest = new Map(messages.map((message) => [`${message.queue}\0${message.key ?? ""}`, message]));
+  return [...latest.values()].flatMap(({ queue, key, transactionId: txn, payload, partition, headers, delayMs = 0, deliverAt }) => {
     if (!key) return [];
     const time = deliverAt ? { deliverAt } : { delayMs: Math.ceil(delayMs) };
     const message = { txn, payload: timerPayload(payload), partition, headers };

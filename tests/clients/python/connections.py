@@ -121,6 +121,20 @@ def a_late_ack_or_cancellation_is_refused_after_a_rollback(t):
 
 
 @trial
+def a_push_through_a_cursor_leaves_its_rows(t):
+    async def push(library):
+        async with connect(library) as cursor:
+            cursor.execute("SELECT generate_series(1, 3) AS number")
+            for row in cursor:
+                t.queue.push(row["number"], connection=cursor)
+
+    if t.blocking:
+        for library in ("psycopg cursor", "psycopg2 cursor"):
+            asyncio.run(push(library))
+        equal([job.data for job in stored(t, 6)], [1, 2, 3] * 2)
+
+
+@trial
 def a_repeated_statement_keeps_its_place(t):
     async def push():
         async with connect("async psycopg", autocommit=True) as connection, connection.transaction():

@@ -1,11 +1,12 @@
 """An option works, or the call raises."""
 
 import ssl
+import uuid
 from datetime import timedelta
 from decimal import Decimal
 
-from bench import admin, equal, raises, trial
-from regent_client import RequestError
+from bench import admin, equal, raises, result, trial
+from regent_client import Regent, RequestError
 from regent_client.testing import capture_pushes, make_job
 
 
@@ -39,6 +40,37 @@ def an_unknown_option_names_the_one_that_was_probably_meant(t):
     with raises(RequestError, "retryBackoff has no effect until you set retryDelay"):
         t.call(t.queue.declare(retry_limit=9, retry_backoff=2))
     equal(stored(t), before)
+
+
+@trial
+def a_message_stays_with_the_destination_of_its_client(t):
+    others = ({"url": "http://127.0.0.1:1"}, {"token": "other"}, {"headers": {"x-queen-tenant": str(uuid.uuid4())}})
+    foreign = [Regent(**options).queue(t.name).message("lost") for options in others]
+
+    async def handle(job):
+        t.seen.append(job.data)
+        for message in foreign:
+            with raises(ValueError, "another url, token or tenant"):
+                await result(t.queue.push_many([message]))
+            with raises(ValueError, "another url, token or tenant"):
+                await result(job.ack_and_push(message))
+        await result(job.ack_and_push(*([admin.queue(t.name).message("next")] if job.data == "a" else [])))
+
+    t.push("a")
+    t.drain(handle)
+    equal(t.seen, ["a", "next"])
+
+
+@trial
+def a_generator_is_no_handler(t):
+    def blocking(job):
+        yield job
+
+    async def asynchronous(job):
+        yield job
+
+    with raises(TypeError, "is a generator"):
+        t.queue.worker(blocking if t.blocking else asynchronous)
 
 
 @trial

@@ -41,6 +41,37 @@ describe("an option works, or the call throws", { concurrency: true }, () => {
     assert.deepEqual(s.requests, []);
   });
 
+  scenario("a value that would lose or misdirect a job is refused", async (s) => {
+    class OrderId {
+      #number = 1;
+      toString() {
+        return `order-${this.#number}`;
+      }
+    }
+    for (const id of [new OrderId(), ["shop", new OrderId()], { shop: new Map([[1, 2]]) }]) {
+      await assert.rejects(s.queue.push(1, { id }), /id holds an object that has no fields/);
+    }
+    await assert.rejects(s.queue.push(s.queue.message(1, { delayMs: 60_000 })), /pass a prepared message to job.ackAndPush/);
+    await assert.rejects(s.queue.declare({ deadLetterQueue: false }), /until both deadLetterQueue and dlqAfterMaxRetries are false/);
+    assert.throws(() => new RetryLater(new Date()), /not a Date/);
+    for (const handler of [function* () {}, async function* () {}]) assert.throws(() => s.queue.worker(handler), /is a generator/);
+    assert.equal((await s.depth()).pending, 0);
+  });
+
+  scenario("ackAndPush takes messages only from a client with the same destination", async (s) => {
+    const next = (options, data) => new Regent(options).queue(`${s.name}-next`).message(data, { key: "k", delayMs: 3_600_000 });
+    const others = [{ url: "http://127.0.0.1:1" }, { token: "other" }, { headers: { "X-Queen-Tenant": crypto.randomUUID() } }];
+    const refusals = [];
+    await s.push("a");
+    const handler = async (job) => {
+      for (const options of others) await job.ackAndPush(next(options, 0)).catch((error) => refusals.push(error.message));
+      await job.ackAndPush(next({}, 1), next({}, 2));
+    };
+    assert.equal(await s.work(handler, { untilEmpty: true }), "empty");
+    assert.deepEqual(refusals.map((message) => message.includes("another url, token or tenant")), [true, true, true]);
+    assert.equal((await admin.request("GET", `/api/v1/timers/${s.name}-next`)).rows.length, 1);
+  });
+
   scenario("the error names the option that was probably meant, also during a capture", async (s) => {
     capturePushes(s.regent);
     const meant = (name) => new RegExp(`did you mean "${name}"`);

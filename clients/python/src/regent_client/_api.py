@@ -108,6 +108,8 @@ class Api:
         if self._headers.get("Accept-Encoding") != "identity":
             # Each transport asks for the encodings that it can read. A pop that it cannot read would leave its jobs leased.
             self._headers.pop("Accept-Encoding", None)
+        # Two clients with the same route send to the same brokers as the same tenant.
+        self.route = (sorted(broker.url for broker in self._brokers), self._token, self._headers.get("X-Queen-Tenant"))
         # Pushes fail over on their own. A broker without its database still spools them, and a second spool would reorder them.
         self._current: dict[Purpose, int] = {"push": 0, "work": 0, "other": 0}
         self._has_succeeded = False

@@ -12,7 +12,7 @@ from ._errors import RequestError
 from ._json import Json, encode
 from ._known_options import check_options
 from ._log import log
-from ._message import Message, MessageOptions, PushResult, T, key_of, timer
+from ._message import Message, MessageOptions, PushResult, T, check_routes, key_of, timer
 from ._queue_options import declaration
 from ._receipts import Receipts
 from ._tenant import ClientTenant
@@ -101,7 +101,7 @@ class BaseQueue(BaseSource[T]):
         if self._client._message_headers:
             options["headers"] = {**(self._client._message_headers() or {}), **dict(options.get("headers") or {})}
         message: Message[T] = Message(self.name, self._codec.write(data), **options)
-        message._data = data
+        message._data, message._route = data, self._client._api.route
         if self._client._capture is not None:
             message._capture = self._client._record
         return message
@@ -110,7 +110,9 @@ class BaseQueue(BaseSource[T]):
         is_model = hasattr(messages, "model_dump") and not hasattr(messages, "root")
         if is_model or isinstance(messages, Mapping | str | bytes | bytearray):
             raise TypeError(f"push_many takes a list of payloads, not a {type(messages).__name__}; use push for a single one")
-        return [one if isinstance(one, Message) else self.message(one) for one in messages]
+        prepared = [one if isinstance(one, Message) else self.message(one) for one in messages]
+        check_routes(prepared, self._client._api.route)
+        return prepared
 
     def _captured(self, messages: list[Message[T]], connection: object) -> list[PushResult]:
         # A test should see the errors of a real push.

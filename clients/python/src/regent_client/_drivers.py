@@ -15,7 +15,7 @@ SUPPORTED = (
 
 
 def first_row(connection: Any, sql: str, values: list[str]) -> Any:
-    _check(connection)
+    _check(connection := _behind_cursor(connection))
     if _is_known_as_async(connection):
         raise _wrong_client(connection, "an asyncio", "AsyncRegent")
     if callable(getattr(connection, "cursor", None)):
@@ -30,7 +30,7 @@ def first_row(connection: Any, sql: str, values: list[str]) -> Any:
 
 
 async def first_row_async(connection: Any, sql: str, values: list[str]) -> Any:
-    _check(connection)
+    _check(connection := _behind_cursor(connection))
     if not (_is_known_as_async(connection) or await _returns_awaitables(connection)):
         raise _wrong_client(connection, "a blocking", "Regent")
     if _comes_from("asyncpg", connection):
@@ -61,6 +61,13 @@ def report_write(connection: Any) -> None:
         for owner in filter(None, (reference() for reference in managed.keyrefs())):
             if connection in getattr(owner.get_transaction(), "_connections", ()):
                 manager.mark_changed(owner)
+
+
+def _behind_cursor(given: Any) -> Any:
+    """A statement on the application's own cursor would discard the rows that it is reading."""
+    if hasattr(given, "fetchone") and (_comes_from("psycopg", given) or _comes_from("psycopg2", given)):
+        return given.connection
+    return given.db if _comes_from("django", given) and hasattr(given, "fetchone") else given
 
 
 def _check(connection: object) -> None:

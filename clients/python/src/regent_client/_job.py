@@ -9,7 +9,7 @@ from ._api import Api, Steps, read_object
 from ._clock import monotonic
 from ._errors import TransactionError, ungroup
 from ._json import Json, encode
-from ._message import ORIGINAL_ID, Message, T, timers, without_wait
+from ._message import ORIGINAL_ID, Message, T, check_routes, timers, without_wait
 from ._receipts import Receipts
 
 TURN_SECONDS = 0.01
@@ -113,6 +113,7 @@ class BaseJob(Generic[T]):
         self._ack_call = "returned"
 
     def _ack_and_push(self, api: Api, messages: Sequence[Message[Any]]) -> Steps[None]:
+        check_routes(messages, api.route)
         ack = {name: self._delivery[name] for name in ACK_FIELDS}
         pushes = [{"type": "push", **message.item} for message in messages if "timerKey" not in message.item]
         keyed = timers(messages)

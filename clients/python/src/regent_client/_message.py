@@ -35,7 +35,7 @@ class MessageOptions(TypedDict, total=False):
 class Message(Generic[T]):
     """A message that is ready to be pushed. Create it with `queue.message`."""
 
-    __slots__ = ("_capture", "_data", "item")
+    __slots__ = ("_capture", "_data", "_route", "item")
 
     def __init__(
         self,
@@ -54,6 +54,7 @@ class Message(Generic[T]):
         self._capture: Callable[[Message[Any]], None] | None = None
         # The payload as the application gave it, for a test that captures the push.
         self._data = data
+        self._route: object = None
         # An id such as False or () comes from an expression like `is_new and name`. Of the false values, only zero is an id.
         is_zero = id == 0 and id is not False
         id = text("id", id) if id is not None and (id or is_zero) else None
@@ -101,6 +102,13 @@ def _headers(given: Mapping[str, str] | None, waits: bool) -> dict[str, str]:
 def without_wait(headers: Mapping[str, str]) -> Mapping[str, str]:
     """The headers that the application sees. With the wait among them, a handler that passes them on would make other jobs wait."""
     return {name: value for name, value in headers.items() if name != WAIT} if WAIT in headers else headers
+
+
+def check_routes(messages: Sequence[Message[Any]], route: object) -> None:
+    """A request has one broker and one tenant, so the message of another client would reach the wrong queue."""
+    for message in messages:
+        if message._route not in (route, None):
+            raise ValueError(f"the message for {message.item['queue']} comes from a client with another url, token or tenant")
 
 
 def timers(messages: Sequence[Message[Any]]) -> list[Json]:

@@ -13,7 +13,16 @@ pub fn warnings(options: &QueueOptions) -> impl Iterator<Item = String> {
 /// Returns each option that is set, but does nothing without another one, with a sentence that says so. A retention
 /// period is not among them, because users turn retention off and keep its periods.
 pub(super) fn idle_options(options: &QueueOptions) -> impl Iterator<Item = (&'static str, String)> {
-    let checks = [("retryBackoff", idle_backoff(options)), ("priority", idle_priority(options))];
+    let lone_switch = |is_on: bool, is_other_on: bool| {
+        let why = "a queue keeps its dead letters until both deadLetterQueue and dlqAfterMaxRetries are false";
+        (!is_on && is_other_on).then(|| why.to_owned())
+    };
+    let checks = [
+        ("retryBackoff", idle_backoff(options)),
+        ("priority", idle_priority(options)),
+        ("deadLetterQueue", lone_switch(options.dead_letter_queue, options.dlq_after_max_retries)),
+        ("dlqAfterMaxRetries", lone_switch(options.dlq_after_max_retries, options.dead_letter_queue)),
+    ];
     checks.into_iter().filter_map(|(name, why)| Some((name, why?)))
 }
 

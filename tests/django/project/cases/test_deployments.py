@@ -87,6 +87,12 @@ class ChangedQueues(BrokerTestCase):
             wait_until(lambda: "now has ordered=True" in output.getvalue())
         self.assertNotIn("ordered", queue_options())
 
+    def test_a_queue_that_becomes_ordered_loses_its_limits_per_partition(self) -> None:
+        for declared in ({"max_rate_per_partition": "30/min"}, {"ordered": True}):
+            with options(QUEUE_OPTIONS={"default": declared}):
+                work()
+        self.assertFalse({"ordered", "maxRatePerPartition"} & queue_options().keys())
+
     def test_a_deleted_queue_is_declared_again_before_its_first_task(self) -> None:
         with running_worker(3600):
             regent.request("DELETE", "/api/v1/resources/queues/default")

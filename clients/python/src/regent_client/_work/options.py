@@ -1,3 +1,4 @@
+import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -104,6 +105,8 @@ class Plan:
     def __post_init__(self) -> None:
         if not callable(self.handler):
             raise TypeError("the first argument of work must be the handler")
+        if inspect.isgeneratorfunction(self.handler) or inspect.isasyncgenfunction(self.handler):
+            raise TypeError("the handler is a generator, whose code would never run")
         delays = self.retry_delays
         for name, is_valid, expected in (
             ("group", isinstance(self.group, str), "a string"),

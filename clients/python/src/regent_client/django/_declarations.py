@@ -98,6 +98,9 @@ class Declarations:
 
     def _declare(self, name: str) -> None:
         queue, options = self._client.queue(name), {"ordered": False, **self._given[name]}
+        if options["ordered"]:
+            # An ordered queue cannot keep these limits from an earlier declaration.
+            options = {"max_concurrency_per_partition": 0, "max_rate_per_partition": 0, **options}
         try:
             queue.declare(**options)
         except RequestError as error:
