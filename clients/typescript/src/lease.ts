@@ -50,6 +50,8 @@ export class Lease {
   users = 0;
   /** In a namespace, that of the jobs' queues. */
   priority = 0;
+  /** Whether the broker knows of nothing that waits for its acks. */
+  acksMayWait = false;
   /** When the latest of its lanes ended. */
   laneEndedAt: number;
   /** Actions that are needed only if the lease outlives the lane that added them. */

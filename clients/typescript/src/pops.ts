@@ -27,6 +27,7 @@ interface Popped {
   /** Only in a pop by namespace. */
   priority?: number;
   higherPriority?: number;
+  acksMayWait?: boolean;
 }
 
 export interface Pop {
@@ -82,6 +83,7 @@ export class Pops {
     }
     const lease = new Lease(popped.leaseId, popped.ordered, (popped.leaseSeconds ?? settings.leaseSeconds) * 1000);
     lease.priority = popped.priority ?? 0;
+    lease.acksMayWait = popped.acksMayWait === true;
     this.#topPriority = popped.higherPriority ?? lease.priority;
     if (popped.higherPriority !== undefined) this.#takenAhead = lease;
     return { lease, deliveries: popped.messages };
