@@ -356,6 +356,9 @@ pub fn render(
         if let Some(higher) = delivery.and_then(|delivery| delivery.higher_priority) {
             json::integer_after(&mut out, b",\"higherPriority\":", i64::from(higher));
         }
+        if delivered.iter().all(|part| part.acks_may_wait) {
+            out.extend_from_slice(b",\"acksMayWait\":true");
+        }
     }
     if let Some(first) = first.filter(|_| request.worker.prefers_lease_time && !request.auto_ack) {
         json::integer_after(&mut out, b",\"leaseSeconds\":", request.lease_seconds_on(&first.span.queue.options));

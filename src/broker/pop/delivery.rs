@@ -66,6 +66,8 @@ pub struct Delivered {
     pub setbacks: Option<Box<Setbacks>>,
     /// The ascending offsets of the messages with the header `queen-wait`, each with its `deadLettersBefore` (`waiting.rs`).
     pub follow_ups: Vec<(Offset, i32)>,
+    /// Set for a pop with `details=true` if nothing is known to wait for the acks of these messages (`ack_hints.rs`).
+    pub acks_may_wait: bool,
 }
 
 impl Delivered {
@@ -135,6 +137,7 @@ pub fn deliver(
                 is_conflated_replay: false,
                 setbacks: None,
                 follow_ups: Vec::new(),
+                acks_may_wait: false,
             };
             let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {

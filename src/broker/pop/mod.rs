@@ -9,6 +9,7 @@
 //! This file implements long polling. A pop that finds no messages waits without a database connection, and polls again
 //! when a message is pushed, a lease is released or a deadline passes.
 
+mod ack_hints;
 pub mod allowances;
 mod attempt;
 pub mod auto_ack;
@@ -192,7 +193,7 @@ const SKIPPING_MAX: Duration = Duration::from_secs(5);
 impl PopPath {
     /// Calls [`PopPath::advance`], and counts the pop in the metrics and statistics once it has finished.
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
-        let popped = match self.advance(call).await {
+        let mut popped = match self.advance(call).await {
             Ok(None) => return Ok(None),
             Ok(Some(popped)) => Ok(popped),
             Err(error) => Err(error),
@@ -205,6 +206,9 @@ impl PopPath {
             let seconds = call.request.lease_seconds_on(&span.queue.options).unsigned_abs();
             let is_repeat = delivered.iter().all(|part| part.span.claimed.attempt > 1);
             self.pacing.delivered(*lease, span.group, parts.collect(), Duration::from_secs(seconds), is_repeat);
+        }
+        if let Ok(Popped { delivery: Some(delivery), .. }) = &mut popped {
+            ack_hints::add(&self.ready, &call.request, delivery);
         }
         meter().popped(&call.request, &popped);
         count_by_queue(&self.activity, &self.queues, &call.request, &popped);

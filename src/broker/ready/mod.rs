@@ -63,6 +63,7 @@ mod new_names;
 pub mod parking;
 mod popped;
 mod queue;
+mod quiet;
 pub mod rescan;
 mod scan;
 pub mod scan_schedule;
@@ -113,6 +114,7 @@ struct Inner {
     queues: QueueDirectory,
     groups: PoppedGroups,
     named: RwLock<NamedPartitions>,
+    recent_leases: quiet::RecentLeases,
     removals: AtomicU64,
     /// Whether other brokers serve this database, and can therefore end leases.
     has_peers: AtomicBool,
@@ -161,6 +163,7 @@ impl ReadyIndex {
                 queues,
                 groups: PoppedGroups::default(),
                 named: RwLock::default(),
+                recent_leases: quiet::RecentLeases::default(),
                 removals: AtomicU64::default(),
                 has_peers: AtomicBool::default(),
                 brokers: AtomicUsize::new(1),

@@ -149,6 +149,7 @@ const MESSAGE_BATCH: Schema = component(
             INTEGER,
             "With `details`: the priority that the pop has passed over, so that these messages do not starve",
         ),
+        optional("acksMayWait", TRUE, "With `details`: present if nothing is known to wait for these messages' acks"),
         optional("leaseSeconds", INTEGER, "With `preferLeaseTime`: the length of the lease"),
         optional(
             "unfinished",

@@ -84,6 +84,7 @@ pub struct Popped {
     pub retry_limit: Option<i64>,
     pub priority: Option<i64>,
     pub higher_priority: Option<i64>,
+    pub acks_may_wait: Option<bool>,
 }
 
 /// The sizes that the broker chose.

@@ -1,5 +1,6 @@
 //! The protocol extensions that Regent's own workers use, on both kinds of queue.
 
+mod ack_hints;
 mod attempts;
 mod exact_acks;
 mod fallbacks;

@@ -75,6 +75,12 @@ impl GroupState {
         matches!(entry, Some(Entry::Waiting { hold: Hold { eager: false, lease: None, .. }, .. }))
     }
 
+    /// Whether this broker has leased the partition of an ordered queue, and knows of no message behind that lease.
+    pub fn is_leased_to_its_end(&self, partition: PartitionId) -> bool {
+        let entry = self.entries.get(&partition);
+        matches!(entry, Some(Entry::Waiting { hold: Hold { more: false, lease: Some(_), .. }, .. }))
+    }
+
     pub fn has_granted(&self, partition: PartitionId, lease: LeaseMark) -> bool {
         self.watched.get(&partition).is_some_and(|watch| watch.lease == Some(lease))
     }
