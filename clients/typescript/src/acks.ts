@@ -4,7 +4,7 @@ import type { WorkerContext } from "./context.js";
 import { errorText } from "./error-text.js";
 import { DeadLetter, RetryLater, UnavailableError } from "./errors.js";
 import type { Failure } from "./job.js";
-import type { Delivery, Lane } from "./lease.js";
+import type { Delivery, Lane, Lease } from "./lease.js";
 import type { Postponements } from "./postponements.js";
 
 /** What became of a job that was not completed. */
@@ -33,12 +33,14 @@ interface Ack {
   lane: Lane;
   /** Set if the sender expects a rejection, which then says nothing about the lane. */
   resolve?: (verdict: Verdict) => void;
-  isDone?: true;
+  isDone: boolean;
 }
 
 export const NOT_STARTED: Nack = { status: "retry", started: false };
 export const INTERRUPTED: Nack = { status: "retry" };
 const RETRY_INTERVAL_MS = 500;
+/** Acks for which nothing waits leave this long after the previous request. */
+const PERIOD_MS = 20;
 
 export function nackFor({ error: thrown, isShared }: Failure, failures: number, retryDelaysMs: readonly number[]): Nack {
   if (thrown instanceof RetryLater) return { status: "retry", delayMs: Math.ceil(thrown.delayMs) };
@@ -49,10 +51,11 @@ export function nackFor({ error: thrown, isShared }: Failure, failures: number, 
 /** Sends a worker's acks in the background and in order, and repeats those that failed for a transient reason. */
 export class Acks {
   unconfirmed = 0;
-  readonly #batcher = new Batcher<Ack>((acks) => this.#flush(acks));
+  readonly #batcher = new Batcher<Ack>((acks) => this.#flush(acks), { waitMs: () => this.#sentAt + PERIOD_MS - clock.now() });
   /** These acks can wait for an open transaction, and must not hold up the others. */
   readonly #lockedBatcher = new Batcher<Ack>((acks) => this.#flush(acks));
   #latest: Ack | undefined;
+  #sentAt = -Infinity;
 
   constructor(
     private readonly worker: WorkerContext,
@@ -61,33 +64,47 @@ export class Acks {
 
   /** A rejection marks the lane as lost. */
   add(lane: Lane, delivery: Delivery, nack?: Nack): void {
-    this.#enqueue(delivery, nack, { lane });
+    this.#enqueue(lane, delivery, nack);
   }
 
   /** Sends a nack for a job that may be complete, and returns the broker's verdict. That is `retryable` if there was none. */
   probe(lane: Lane, delivery: Delivery, nack: Nack): Promise<Verdict> {
-    return new Promise((resolve) => this.#enqueue(delivery, { ...nack, probe: true }, { lane, resolve }));
+    return new Promise((resolve) => this.#enqueue(lane, delivery, { ...nack, probe: true }, resolve));
   }
 
   /** Returns a condition that holds once the present acks are done, apart from those that can wait for a transaction or a pause. */
   barrier(): () => boolean {
     const latest = this.#latest;
-    return () => !latest || latest.isDone === true;
+    return () => !latest || latest.isDone;
   }
 
-  #enqueue(delivery: Delivery, nack: Nack | undefined, { lane, resolve }: Pick<Ack, "lane" | "resolve">): void {
+  /** Sends the acks that are waiting for further ones. */
+  hurry(): void {
+    this.#batcher.hurry();
+  }
+
+  #enqueue(lane: Lane, delivery: Delivery, nack: Nack | undefined, resolve?: Ack["resolve"]): void {
     lane.lease.users++;
     this.unconfirmed++;
     // Before the pause, the broker would deliver the jobs that are handed back again.
     this.postponements.afterPause(delivery, () => {
-      const ack: Ack = { lane, resolve, json: ackJson(delivery, this.postponements.shorten(delivery, nack)) };
-      if (!ack.lane.mayBeLocked) this.#latest = ack;
-      (ack.lane.mayBeLocked ? this.#lockedBatcher : this.#batcher).add(ack);
+      const ack: Ack = { lane, resolve, json: ackJson(delivery, this.postponements.shorten(delivery, nack)), isDone: false };
+      if (lane.mayBeLocked) return this.#lockedBatcher.add(ack);
+      this.#latest = ack;
+      this.#batcher.add(ack);
+      if (nack || !this.#mayWait(lane.lease)) this.hurry();
     });
   }
 
+  /** The next pop waits for the acks in a namespace and with `untilEmpty`. An ack also makes a renewal that is due unnecessary. */
+  #mayWait(lease: Lease): boolean {
+    const { settings, stopping } = this.worker;
+    return lease.acksMayWait && settings.source.kind === "queue" && !settings.untilEmpty && !stopping && clock.now() < lease.renewAt;
+  }
+
   async #flush(acks: Ack[]): Promise<void> {
-    const deadline = clock.now() + longestLeaseMs(acks);
+    this.#sentAt = clock.now();
+    const deadline = this.#sentAt + longestLeaseMs(acks);
     try {
       for (let rest = await this.#send(acks); rest.length > 0; rest = await this.#send(rest)) {
         if (clock.now() > deadline) throw new UnavailableError("the broker could not store acks, so their jobs will run again");
@@ -139,5 +156,6 @@ function longestLeaseMs(acks: Ack[]): number {
 
 /** The offset names the message exactly, even if its id repeats or has expired. */
 function ackJson({ transactionId, partitionId, leaseId, offset }: Delivery, nack?: Nack): string {
-  return JSON.stringify({ transactionId, partitionId, leaseId, offset, ...(nack && { ...nack, keepLease: true }) });
+  const ack = { transactionId, partitionId, leaseId, offset };
+  return JSON.stringify(nack ? { ...ack, ...nack, keepLease: true } : ack);
 }

@@ -22,7 +22,7 @@ export class Producer {
   readonly #requests: SharedRequests<Call, Row[]>;
 
   constructor(private readonly http: Http) {
-    this.#requests = new SharedRequests({ send: (calls) => this.#send(calls), refusals: [400, 413] });
+    this.#requests = new SharedRequests({ send: (calls) => this.#send(calls), refusals: [400, 413], waitsForCompany: true });
   }
 
   async push(queue: string, messages: Message[]): Promise<PushResult[]> {

@@ -88,6 +88,7 @@ export class Worker implements WorkerContext {
 
   stop(): void {
     this.#stoppedAt ??= clock.now();
+    this.#acks.hurry();
     this.#tick();
   }
 
