@@ -5,13 +5,35 @@ import { types } from "node:util";
 /** A number's text passes through JSON as a string with this prefix, because `JSON.rawJSON` refuses `NUMBER_SUFFIX`. */
 const MARK = randomUUID();
 const MARKED = new RegExp(`"${MARK}[^"]+"`, "g");
-const LONG_NUMBER = /(?:^|[:,[\s])-?\d{16}/;
+/** V8 skips through a text several times faster if a pattern begins with digits that are written out. */
+const LONG_NUMBER = new RegExp(String.raw`${"\\d".repeat(16)}(?<=(?:^|[:,[\s])-?\d{16})`);
 /** This white space keeps a large number from arriving as a bigint. The broker stores it, and other parsers skip it. */
 const NUMBER_SUFFIX = "\t ";
 const ESCAPE_QUOTE_OR_NUMBER = new RegExp(String.raw`\\.|"|-?\d[\d.eE+-]*(?:${NUMBER_SUFFIX})?`, "g");
 
+/** This also ends the search in a value that contains itself. */
+const PLAIN_DEPTH_MAX = 32;
+
 export function encode(value: unknown): string {
+  if (isPlain(value, 0)) return JSON.stringify(value);
   return JSON.stringify(value, replace).replace(MARKED, (marked) => (JSON.parse(marked) as string).slice(MARK.length));
+}
+
+/** Whether `replace` would change and refuse nothing. JSON.stringify is several times faster without it. */
+function isPlain(value: unknown, depth: number): boolean {
+  if (typeof value === "string" || typeof value === "boolean" || value === null) return true;
+  if (typeof value === "number") return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
+  if (typeof value !== "object" || depth > PLAIN_DEPTH_MAX || "toJSON" in value) return false;
+  if (Array.isArray(value)) {
+    for (const element of value) if (!isPlain(element, depth + 1)) return false;
+    return true;
+  }
+  if (Object.getPrototypeOf(value) !== Object.prototype || Symbol.iterator in value || Symbol.toStringTag in value) return false;
+  for (const key in value) {
+    const property = (value as Record<string, unknown>)[key];
+    if (property !== undefined && !isPlain(property, depth + 1)) return false;
+  }
+  return true;
 }
 
 function replace(this: Record<string, unknown>, key: string, value: unknown): unknown {

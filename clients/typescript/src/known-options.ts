@@ -31,9 +31,9 @@ const PREFIX_MIN = 4;
 /** Throws unless `options` is an object with only `known` names. An option whose value is undefined counts as absent. */
 export function checkOptions(call: string, options: unknown, known: readonly string[]): void {
   // A Date, a Map or a signal has no names to refuse, and would pass for empty options.
-  const kind = Object.prototype.toString.call(options).slice("[object ".length, -1);
-  if (kind !== "Object" && kind !== "Module") {
-    throw new TypeError(`the options of ${call} must be an object, not ${kind}; ${accepted(known)}`);
+  const tag = Object.prototype.toString.call(options);
+  if (tag !== "[object Object]" && tag !== "[object Module]") {
+    throw new TypeError(`the options of ${call} must be an object, not ${tag.slice("[object ".length, -1)}; ${accepted(known)}`);
   }
   const given = options as Record<string, unknown>;
   for (const name in given) {

@@ -37,10 +37,14 @@ export class Outbox {
     return message;
   }
 
-  async push(queue: string, messages: Message[], connection?: Connection): Promise<PushResult[]> {
+  push(queue: string, messages: Message[], connection?: Connection): Promise<PushResult[]> {
+    const isPlain = !this.recorder && !connection && !messages.some((message) => message.key);
+    return isPlain ? this.#producer.push(queue, messages) : this.#pushElsewhere(queue, messages, connection);
+  }
+
+  async #pushElsewhere(queue: string, messages: Message[], connection?: Connection): Promise<PushResult[]> {
     if (this.recorder) this.recorder.push(messages);
     else if (connection) await pushInTransaction(this.services.receipts.on(connection), messages);
-    else if (!messages.some((message) => message.key)) return this.#producer.push(queue, messages);
     else if (messages.length > 1) return this.#pushWithKeys(queue, messages);
     else await this.#schedule(messages);
     return messages.map((message) => ({ id: message.transactionId, status: connection ? "staged" : "queued" }));

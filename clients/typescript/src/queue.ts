@@ -63,8 +63,7 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
   async push(data: Pushed, options: MessageOptions & PushOptions = {}): Promise<PushResult> {
     checkOptions("push", options, PUSH_OPTIONS);
     const message = this.outbox.message(this.name, data, options);
-    const [result] = (await this.outbox.push(this.name, [message], options.connection)) as [PushResult];
-    return result;
+    return (await this.outbox.push(this.name, [message], options.connection))[0] as PushResult;
   }
 
   /** Pushes up to 100,000 messages, and returns a result for each. Those without a `key` travel in one request. */

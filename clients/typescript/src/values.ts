@@ -17,11 +17,13 @@ export function text(name: string, given: unknown): string {
 
 /** Converts a partition or an id, which may be composite, such as `["shop", 7]`. An empty text counts as omitted, as in the broker. */
 export function optionalText(name: string, given: unknown): string | undefined {
+  if (given == null) return undefined;
+  if (typeof given === "string") return given.toWellFormed() || undefined;
   const value = typeof given === "object" ? unwrap(given) : given;
   // Other objects, such as a Map or a promise, would all get the same name.
   const isComposite = Array.isArray(value) || Object.prototype.toString.call(value) === "[object Object]";
   if (isComposite || Number.isFinite(value)) return jsonbText(name, JSON.parse(JSON.stringify(value)));
-  return given == null ? undefined : text(name, value) || undefined;
+  return text(name, value) || undefined;
 }
 
 /** The text that PostgreSQL writes for a JSON value. Earlier releases left the conversion to it, and partitions must keep their names. */
