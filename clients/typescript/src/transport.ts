@@ -46,7 +46,7 @@ const NODE_HEADERS = ["host", "keep-alive"];
 const IDLE_MS = 5000;
 
 /** `fetch` is not the default, because it never gives up an HTTP/2 connection that has died, and because frameworks cache it. */
-export function transportFor({ protocol, hostname }: URL, { ca, agent: given, fetch }: TransportOptions): Transport {
+export function transportFor({ protocol, hostname, port }: URL, { ca, agent: given, fetch }: TransportOptions): Transport {
   if (fetch != null) {
     if (typeof fetch !== "function") throw new TypeError("fetch must be a function, such as globalThis.fetch");
     if (ca || given) throw new TypeError(`${ca ? "ca" : "agent"} has no effect with fetch; remove one, or configure fetch's dispatcher`);
@@ -58,9 +58,10 @@ export function transportFor({ protocol, hostname }: URL, { ca, agent: given, fe
   if (agent && typeof field(agent, "addRequest") !== "function") {
     throw new TypeError("agent must be an Agent of node:http or node:https; for one of undici, use the option fetch instead");
   }
+  const options = { protocol, hostname: hostname.replace(/^\[|\]$/g, ""), port, agent };
   // Node.js would otherwise check the certificate against a `host` header.
-  const servername = isIP(hostname.replace(/^\[|\]$/g, "")) ? "" : hostname;
-  return protocol === "https:" ? nodeTransport(https, { agent, ca: authorities, servername }) : nodeTransport(http, { agent });
+  const servername = isIP(options.hostname) ? "" : hostname;
+  return protocol === "https:" ? nodeTransport(https, { ...options, ca: authorities, servername }) : nodeTransport(http, options);
 }
 
 function fetchTransport(fetch: Fetch): Transport {
@@ -108,7 +109,9 @@ function nodeTransport(module: NodeModule, options: https.RequestOptions): Trans
     // Some firewalls refuse a request without a user agent.
     const headers: http.OutgoingHttpHeaders = { "user-agent": "node", ...given, "accept-encoding": "identity" };
     if (content.length > 0) headers["content-length"] = content.length;
-    const request = module.request(url, { ...options, agent: options.agent ?? defaultAgent(module), method, headers });
+    // Given the URL itself, Node.js would copy all of its parts into each of several objects.
+    const { pathname, search } = new URL(url);
+    const request = module.request({ ...options, agent: options.agent ?? defaultAgent(module), method, path: pathname + search, headers });
     return new Promise((resolve, reject) => {
       attempt.onAbort = (reason) => {
         // A request that waits for one of its agent's sockets reports no error until it has one.
