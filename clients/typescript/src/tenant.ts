@@ -11,11 +11,16 @@ export class ClientTenant {
   /** A client serves one tenant, so one token of a function is enough. Later pushes then do not depend on that function. */
   #token: string | undefined;
 
-  constructor(private readonly options: Pick<HttpOptions, "headers" | "token">) {}
+  /** These include the credentials, which must not appear when an application logs a queue. */
+  readonly #options: Pick<HttpOptions, "headers" | "token">;
+
+  constructor(options: Pick<HttpOptions, "headers" | "token">) {
+    this.#options = options;
+  }
 
   /** Returns a promise only until an asynchronous token function has succeeded. */
   describe(): Description | Promise<Description> {
-    const { token = process.env.REGENT_TOKEN } = this.options;
+    const { token = process.env.REGENT_TOKEN } = this.#options;
     if (typeof token !== "function") return this.#describe(token);
     const given = this.#token ?? token();
     const keep = (text: string) => this.#describe((this.#token = text));
@@ -23,7 +28,7 @@ export class ClientTenant {
   }
 
   #describe(token: string | undefined): Description {
-    const tenant = (this.options.headers && new Headers(this.options.headers).get(HEADER)) || undefined;
+    const tenant = (this.#options.headers && new Headers(this.#options.headers).get(HEADER)) || undefined;
     const claims = uuidsIn(claimsOf(token), "");
     return tenant || claims.length > 0 ? JSON.stringify({ tenant, claims: Object.fromEntries(claims) }) : undefined;
   }
