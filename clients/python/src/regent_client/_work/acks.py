@@ -11,9 +11,12 @@ from .._log import log
 from .exchange import Exchange
 from .lease import Lane
 from .options import Plan
+from .pace import BATCH_MAX
 from .postponements import Postponements
 
 RETRY_SECONDS = 0.5
+# Acks that nothing waits for leave this long after the previous request.
+INTERVAL_SECONDS = 0.02
 
 
 class Ack(NamedTuple):
@@ -36,6 +39,9 @@ class Acks:
         self._waiting: deque[Ack] = deque()
         self._sent: list[Ack] = []
         self._send_at = 0.0
+        # Whether one of the waiting acks must not wait for the interval.
+        self._is_urgent = False
+        self._sent_at = -math.inf
 
     def __len__(self) -> int:
         return self._held + len(self._waiting) + len(self._sent)
@@ -44,6 +50,13 @@ class Acks:
     def oldest_at(self) -> float:
         """When the oldest unconfirmed ack was added, apart from those that wait for a pause."""
         return (self._sent or self._waiting)[0].added_at if self._sent or self._waiting else math.inf
+
+    @property
+    def due_at(self) -> float:
+        """When the next request leaves, unless something else happens first."""
+        if self._sent or not self._waiting:
+            return math.inf
+        return self._send_at if self._is_urgent else max(self._send_at, self._sent_at + INTERVAL_SECONDS)
 
     def add(self, lane: Lane, delivery: Json, nack: Json | None, now: float, is_check: bool = False) -> None:
         lane.lease.users += 1
@@ -59,14 +72,23 @@ class Acks:
         json = f'{{"transactionId":{id},{position},"leaseId":"{lane.lease.id}"{outcome}}}'
         self._held -= 1
         self._waiting.append(Ack(json, lane, now, is_check))
+        # Unconfirmed acks keep their lease in need of renewals, and too many of them stop the worker's pops.
+        if nack or not lane.lease.acks_may_wait or lane.lease.is_due(now) or len(self._waiting) >= BATCH_MAX:
+            self._is_urgent = True
+
+    def hurry(self) -> None:
+        self._is_urgent = bool(self._waiting)
 
     def postpone(self, until: float) -> None:
         self._send_at = max(self._send_at, until)
 
     def exchange(self, now: float) -> Exchange | None:
-        if self._sent or not self._waiting or now < self._send_at:
+        if now < self.due_at:
             return None
         self._sent = [self._waiting.popleft() for _ in range(fitting(ack.json for ack in self._waiting))]
+        self._sent_at = now
+        # Acks that did not fit into this request follow it immediately.
+        self.hurry()
         body = f'{{"consumerGroup":{encode(self._plan.group)},"acknowledgments":[{",".join([ack.json for ack in self._sent])}]}}'
         read = read_rows(len(self._sent), "success")
         total = max(ack.lane.lease.seconds for ack in self._sent)

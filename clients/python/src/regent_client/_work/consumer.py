@@ -100,7 +100,7 @@ class Consumer:
     def idle_seconds(self, now: float) -> float:
         """How long the runner may sleep if nothing happens."""
         due_in = max(self._backlog.due_at(self.plan.size, self.plan.wait), self._pause.until, self._suspects.start_at) - now
-        return due_in if 0 < due_in < TICK_SECONDS else TICK_SECONDS
+        return max(min(due_in if due_in > 0 else math.inf, self._acks.due_at - now, TICK_SECONDS), 0)
 
     def startable(self, now: float) -> int:
         """How many handlers could start now."""
@@ -193,6 +193,8 @@ class Consumer:
             self._tick_if_due(now)
             seconds = popped.get("leaseSeconds", self.plan.lease_seconds)
             lease = Lease(popped["leaseId"], popped.get("ordered", False), seconds, now, self._stalled)
+            # The next pop by namespace waits for the acks, and so does the end of a worker with `until_empty`.
+            lease.acks_may_wait = popped.get("acksMayWait", False) and self.plan.source.kind == "queue" and not self.plan.until_empty
             self._pops.note_priority(lease, popped)
             self._accept(lease, deliveries, now)
         elif now - self._popped_at < self._pops.seconds / 2:
@@ -382,6 +384,7 @@ class Consumer:
             self._release(self._backlog.halves.popleft(), now)
         for lane in self._backlog.remove(lambda _: True):
             self._release(lane, now)
+        self._acks.hurry()
         if self._pop:
             # The open pop would take the jobs that acks release, and could be cancelled with them.
             self._acks.postpone(now + TICK_SECONDS / 2)

@@ -25,6 +25,8 @@ class Lease:
         self.renewing = False
         # In a namespace, that of the jobs' queues.
         self.priority = 0
+        # Whether the acks that complete its jobs may wait to share a request.
+        self.acks_may_wait = False
         # When the latest of its lanes ended.
         self.lane_ended_at = now
         # The number of unfinished lanes and unconfirmed acks. The lease is renewed until none is left.
