@@ -13,6 +13,7 @@ import network
 import options
 import process
 import safety
+import sharing
 import worker_defaults
 from bench import Bench
 
@@ -28,7 +29,7 @@ def passes(trial, blocking, ordered):
 
 
 def main(only, in_server=False):
-    modules = (safety, features, batches, network, options, worker_defaults, *(() if in_server else (process, connections)))
+    modules = (safety, features, batches, network, options, worker_defaults, *(() if in_server else (process, connections, sharing)))
     runs = [
         (trial, blocking, ordered)
         for module in modules

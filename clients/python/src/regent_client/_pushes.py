@@ -1,4 +1,4 @@
-"""Lets concurrent pushes share requests. Each queue sends one at a time, which keeps their order, needs no timer and delays no other.
+"""Lets concurrent pushes share requests. Each queue sends one at a time, which keeps their order and delays no other.
 
 Timers have a line of their own, because the broker cannot spool them in an outage, and they must not hold up the pushes that it can.
 So have cancellations, which the broker accepts while scheduling is paused or over its quota.
@@ -10,6 +10,8 @@ from itertools import count, islice
 from typing import Any
 
 from ._api import Api, Steps, read_object, read_rows
+from ._clock import monotonic
+from ._crowding import Crowding, has_just_returned, note_return
 from ._errors import PushError, RequestError, UnavailableError
 from ._json import Json, encode, fitting
 from ._message import Message, PushResult
@@ -19,6 +21,9 @@ TIMERS_PER_REQUEST = 100
 
 class Call:
     """What one caller has to send, in a single request."""
+
+    # Whether the call may wait for others to share its request.
+    may_wait = False
 
     def __init__(self, entries: list[Json]) -> None:
         self.json, self.count = encode(entries)[1:-1], len(entries)
@@ -87,10 +92,12 @@ class Push(Call):
     """The messages without a key of one `push` or `push_many`."""
 
     def __init__(self, messages: Sequence[Message[Any]]) -> None:
+        self.may_wait = not has_just_returned(monotonic())
         super().__init__([message.item for message in messages if "timerKey" not in message.item])
         self._messages = messages
 
     def results(self) -> list[PushResult]:
+        note_return(monotonic())
         rows, results = iter(self.rows()), []
         for message in self._messages:
             row = {"transaction_id": message.item["transactionId"], "status": "queued"} if "timerKey" in message.item else next(rows)
@@ -99,6 +106,28 @@ class Push(Call):
             if result.status == "failed":
                 raise PushError(f"the push of {result.id} failed: {result.error}", results)
         return results
+
+
+class Line(deque[Call]):
+    """The unfinished calls of one kind for one queue."""
+
+    def __init__(self, crowding: Crowding) -> None:
+        super().__init__()
+        self.crowding = crowding
+
+    def join(self, call: Call) -> None:
+        self.append(call)
+        self.crowding.arrive(call.may_wait)
+
+    def start_request(self) -> list[Call]:
+        batch = next_batch(self)
+        self.crowding.start_request(monotonic(), is_full=len(batch) < len(self))
+        return batch
+
+    def end_request(self) -> list[Call]:
+        """Returns the calls that have finished."""
+        self.crowding.end_request(monotonic())
+        return remove_finished(self)
 
 
 def in_requests(operations: list[Json]) -> Iterator[Timers]:

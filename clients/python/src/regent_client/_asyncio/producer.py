@@ -1,10 +1,13 @@
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 
 from .._api import Api, Steps
+from .._clock import call_later, monotonic
+from .._crowding import LINES_MAX, Crowding
 from .._errors import Cancelled
-from .._pushes import Call, KeyOrder, next_batch, remove_finished, send_batch
+from .._pushes import Call, KeyOrder, Line, send_batch
 
 Key = tuple[asyncio.AbstractEventLoop, str, type[Call]]
 # A new task needs a turn of the loop to reach its push, and another for each `gather` or `TaskGroup` in between.
@@ -16,7 +19,10 @@ class Producer:
 
     def __init__(self, api: Api, run: Callable[[Steps[None]], Awaitable[None]]) -> None:
         self._api, self._run = api, run
-        self._lines: dict[Key, deque[Call]] = {}
+        self._lines: dict[Key, Line] = {}
+        self._crowding = lru_cache(LINES_MAX)(lambda *_: Crowding())
+        # The event that ends the wait of each crowded line.
+        self._waits: dict[Key, asyncio.Event] = {}
         self._tasks: dict[Key, asyncio.Task[None]] = {}
         self._orders: dict[asyncio.AbstractEventLoop, KeyOrder] = {}
         self._held: dict[Call, Key] = {}
@@ -42,23 +48,37 @@ class Producer:
             await asyncio.wait(tasks)
 
     def _join(self, key: Key, push: Call) -> None:
-        self._lines.setdefault(key, deque()).append(push)
+        if key not in self._lines:
+            # The cache must not keep a closed loop alive.
+            self._lines[key] = Line(self._crowding(id(key[0]), key[1], key[2].__name__))
+        self._lines[key].join(push)
         if key not in self._tasks:
             self._start(key)
+        elif not push.may_wait and key in self._waits:
+            self._waits[key].set()
 
     def _start(self, key: Key) -> None:
-        self._tasks[key] = asyncio.create_task(self._send_next(self._lines[key]))
+        self._tasks[key] = asyncio.create_task(self._send_next(key))
         self._tasks[key].add_done_callback(lambda _: self._sent(key))
 
-    async def _send_next(self, line: deque[Call]) -> None:
-        await self._run(send_batch(self._api, next_batch(line)))
+    async def _send_next(self, key: Key) -> None:
+        line = self._lines[key]
+        if seconds := line.crowding.wait_seconds(monotonic()):
+            due = self._waits[key] = asyncio.Event()
+            timer = call_later(seconds, due.set)
+            try:
+                await due.wait()
+            finally:
+                timer.cancel()
+                del self._waits[key]
+        await self._run(send_batch(self._api, line.start_request()))
 
     def _sent(self, key: Key) -> None:
         task, line = self._tasks.pop(key), self._lines[key]
         if error := Cancelled() if task.cancelled() else task.exception():
             for push in line:
                 push.outcome = push.outcome or (error if isinstance(error, Exception) else Cancelled())
-        finished = remove_finished(line)
+        finished = line.end_request()
         if line:
             self._start(key)
         else:

@@ -1,11 +1,28 @@
 import threading
-from collections import deque
+from functools import lru_cache
 
 from .._api import Api
-from .._pushes import Call, KeyOrder, next_batch, remove_finished, send_batch
+from .._clock import monotonic
+from .._crowding import LINES_MAX, Crowding
+from .._pushes import Call, KeyOrder, Line, send_batch
 from .transport import Transport
 
 Key = tuple[str, type[Call]]
+
+
+class Turn:
+    """Wakes one caller, once for each wait. It costs much less than an `Event`, but the producer's lock must guard `give`."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lock.acquire()
+
+    def give(self) -> None:
+        if self._lock.locked():
+            self._lock.release()
+
+    def wait(self, seconds: float = -1) -> None:
+        self._lock.acquire(timeout=seconds)
 
 
 class Producer:
@@ -14,8 +31,9 @@ class Producer:
     def __init__(self, api: Api, transport: Transport) -> None:
         self._api, self._transport = api, transport
         self._lock = threading.Lock()
-        self._lines: dict[Key, deque[Call]] = {}
-        self._turns: dict[Call, threading.Event] = {}
+        self._lines: dict[Key, Line] = {}
+        self._crowding = lru_cache(LINES_MAX)(lambda *_: Crowding())
+        self._turns: dict[Call, Turn] = {}
         self._order = KeyOrder()
         self._callers: set[int] = set()
 
@@ -36,39 +54,45 @@ class Producer:
 
     def _await_earlier_changes(self, push: Call) -> None:
         with self._lock:
-            turn = self._turns[push] = threading.Event()
+            turn = self._turns[push] = Turn()
             is_first = self._order.enter(push)
         if not is_first:
             turn.wait()
 
     def _send_in_turn(self, key: Key, push: Call) -> None:
         with self._lock:
-            turn = self._turns[push] = threading.Event()
-            line = self._lines.setdefault(key, deque())
-            line.append(push)
+            turn = self._turns[push] = Turn()
+            if key not in self._lines:
+                self._lines[key] = Line(self._crowding(key[0], key[1].__name__))
+            (line := self._lines[key]).join(push)
             is_first = len(line) == 1
+            if not (is_first or push.may_wait):
+                # The first caller may be waiting for more pushes.
+                self._turns[line[0]].give()
         if not is_first:
             turn.wait()
         if push.outcome is None:
+            if seconds := line.crowding.wait_seconds(monotonic()):
+                turn.wait(seconds)
             with self._lock:
-                batch = next_batch(line)
+                batch = line.start_request()
             self._transport.run(send_batch(self._api, batch))
 
     def _leave(self, key: Key, push: Call) -> None:
         """This also runs if the caller is interrupted, as by `gevent.Timeout`. The next caller then sends the rest again."""
         with self._lock:
-            line = self._lines.get(key, deque())
+            line = self._lines.get(key)
             if line and line[0] is push:
                 if push.outcome is None:
                     line.popleft()
-                for finished in remove_finished(line):
-                    self._turns[finished].set()
+                for finished in line.end_request():
+                    self._turns[finished].give()
                 if line:
-                    self._turns[line[0]].set()
+                    self._turns[line[0]].give()
                 else:
                     del self._lines[key]
-            elif push in line:
+            elif line and push in line:
                 line.remove(push)
             for released in self._order.leave(push):
-                self._turns[released].set()
+                self._turns[released].give()
             self._turns.pop(push, None)
