@@ -5,24 +5,10 @@ from .._api import Api
 from .._clock import monotonic
 from .._crowding import LINES_MAX, Crowding
 from .._pushes import Call, KeyOrder, Line, send_batch
+from .threads import Turn
 from .transport import Transport
 
 Key = tuple[str, type[Call]]
-
-
-class Turn:
-    """Wakes one caller, once for each wait. It costs much less than an `Event`, but the producer's lock must guard `give`."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._lock.acquire()
-
-    def give(self) -> None:
-        if self._lock.locked():
-            self._lock.release()
-
-    def wait(self, seconds: float = -1) -> None:
-        self._lock.acquire(timeout=seconds)
 
 
 class Producer:
@@ -49,7 +35,9 @@ class Producer:
             if push.outcome is None:
                 self._send_in_turn(key, push)
         finally:
-            self._leave(key, push)
+            # A caller whose push another has sent need not compete for the lock.
+            if push.names or push in self._turns:
+                self._leave(key, push)
             self._callers.discard(caller)
 
     def _await_earlier_changes(self, push: Call) -> None:
@@ -86,7 +74,7 @@ class Producer:
                 if push.outcome is None:
                     line.popleft()
                 for finished in line.end_request():
-                    self._turns[finished].give()
+                    self._turns.pop(finished).give()
                 if line:
                     self._turns[line[0]].give()
                 else:

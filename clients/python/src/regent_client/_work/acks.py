@@ -61,6 +61,8 @@ class Acks:
     def add(self, lane: Lane, delivery: Json, nack: Json | None, now: float, is_check: bool = False) -> None:
         lane.lease.users += 1
         self._held += 1
+        if not self._postponements:
+            return self._enqueue(lane, delivery, nack, is_check, now)
         # Before the pause, the broker would deliver the jobs that are handed back again.
         self._postponements.after_pause(delivery["partitionId"], partial(self._enqueue, lane, delivery, nack, is_check), now)
 

@@ -72,6 +72,10 @@ class Consumer:
         return bool(self._backlog or self._acks or self._locked_acks)
 
     @property
+    def running(self) -> int:
+        return len(self._runs)
+
+    @property
     def finding(self) -> Finding:
         return self._pops.finding
 
@@ -105,6 +109,8 @@ class Consumer:
     def startable(self, now: float) -> int:
         """How many handlers could start now."""
         plan, backlog = self.plan, self._backlog
+        if not (backlog.ready or backlog.halves):
+            return 0
         wait = 0 if plan.until_empty and self.empty_at > -math.inf else plan.wait
         if self._is_stopping or now < max(backlog.due_at(plan.size, wait), self._pause.until, self._suspects.start_at):
             return 0
@@ -215,7 +221,7 @@ class Consumer:
 
     def _settle(self, run: Run, raised: BaseException | None, now: float) -> None:
         self._runs.remove(run)
-        blameless = {lane: jobs for lane, jobs in run.parts if run.is_blameless(jobs[0], raised)}
+        blameless = {lane: jobs for lane, jobs in run.parts if run.is_blameless(jobs[0], raised)} if raised is not None else {}
         # The handler's own acks may have committed, and only a nack can find that out.
         is_halved = bool(blameless) and run.withdraw()
         if is_halved:

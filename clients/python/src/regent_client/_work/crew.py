@@ -1,3 +1,4 @@
+import sys
 from collections.abc import Sequence
 
 from .._errors import Cancelled, UnavailableError
@@ -6,6 +7,9 @@ from .._signals import Ending, Shutdown
 from .consumer import Consumer
 from .exchange import Exchange
 from .run import Run
+
+# A runner keeps its timer unless it must wake this much earlier.
+TIMER_SLACK_SECONDS = 0.001
 
 
 class Crew:
@@ -48,11 +52,14 @@ class Crew:
         exchange.done(result, now)
 
     def holds_jobs(self, now: float) -> bool:
-        return any([consumer.holds_jobs(now) for consumer in self.consumers])
+        holds = False
+        for consumer in self.consumers:
+            holds |= consumer.holds_jobs(now)
+        return holds
 
-    def recruit(self, consumer: Consumer, now: float) -> int:
-        """How many more threads or tasks should call `take`."""
-        count = 0 if self._is_stopping() else max(consumer.startable(now) - self._recruited[consumer], 0)
+    def recruit(self, consumer: Consumer, now: float, at_most: int = sys.maxsize) -> int:
+        """How many more threads or tasks should call `take`, so that `at_most` are on their way."""
+        count = 0 if self._is_stopping() else max(min(consumer.startable(now), at_most) - self._recruited[consumer], 0)
         self._recruited[consumer] += count
         return count
 
@@ -93,6 +100,8 @@ class Crew:
 
     def _drained(self, now: float) -> Sequence[Consumer]:
         """A handler can push to another queue, so each queue must be found empty after the last job of all has ended."""
+        if not self._draining:
+            return ()
         is_busy = any(consumer.is_busy for consumer in self._draining)
         if is_busy or self._was_busy:
             self._busy_at = now

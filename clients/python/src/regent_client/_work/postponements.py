@@ -71,6 +71,8 @@ class Postponements:
         self._ends = {id: end for id, end in self._ends.items() if id in self._waiting}
 
     def exchanges(self) -> list[Exchange]:
+        if not self._unsent:
+            return []
         ids = list(islice((id for id in self._unsent if id not in self._open), CONCURRENT_MAX - len(self._open)))
         self._open.update(ids)
         return [Exchange(self._send(job, delay_ms), partial(self._answered, job)) for job, delay_ms in map(self._unsent.pop, ids)]
