@@ -93,6 +93,9 @@ class BaseSource(Generic[T]):
 class BaseQueue(BaseSource[T]):
     def message(self, data: T, **options: Unpack[MessageOptions]) -> Message[T]:
         """Prepares a message for `push_many` or `job.ack_and_push`."""
+        return self._message(data, options)
+
+    def _message(self, data: T, options: MessageOptions) -> Message[T]:
         check_options("a push", options, PUSH_OPTIONS)
         if "connection" in options:
             raise TypeError("a message takes no connection; pass it to push_many")

@@ -8,11 +8,12 @@ from contextlib import suppress
 from functools import partial
 from types import BuiltinFunctionType
 
+Timer = asyncio.TimerHandle | threading.Timer
 # A fake clock replaces `time.monotonic` in every module that has imported it, but does not look into a `partial`.
 monotonic = partial(time.clock_gettime, time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else partial(time.monotonic)
 
 
-def call_later(seconds: float, callback: Callable[[], object]) -> asyncio.TimerHandle | threading.Timer:
+def call_later(seconds: float, callback: Callable[[], object]) -> Timer:
     """The timers of an event loop never fire while `time.monotonic` is frozen, so a thread stands in for them."""
     loop = asyncio.get_running_loop()
     if isinstance(time.monotonic, BuiltinFunctionType):

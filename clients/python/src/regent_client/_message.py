@@ -58,10 +58,10 @@ class Message(Generic[T]):
         # An id such as False or () comes from an expression like `is_new and name`. Of the false values, only zero is an id.
         is_zero = id == 0 and id is not False
         id = text("id", id) if id is not None and (id or is_zero) else None
-        self.item: Json = {"queue": plain(queue), "transactionId": id or _uuid7(), "payload": data}
+        self.item: Json = {"queue": queue if type(queue) is str else plain(queue), "transactionId": id or _uuid7(), "payload": data}
         if partition is not None and (partition := text("partition", partition)):
             self.item["partition"] = partition
-        if kept := _headers(headers, switch("wait_for_earlier", wait_for_earlier)):
+        if (headers or wait_for_earlier is not False) and (kept := _headers(headers, switch("wait_for_earlier", wait_for_earlier))):
             self.item["headers"] = kept
         if delay and (delay_ms := milliseconds(delay, "delay")) > 0:
             self.item["delayMs"] = delay_ms

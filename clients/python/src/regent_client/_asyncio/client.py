@@ -147,18 +147,22 @@ class AsyncQueue(BaseQueue[T], AsyncSource[T]):
 
     async def push(self, data: T, *, connection: object = None, **options: Unpack[MessageOptions]) -> PushResult:
         """Pushes one message, in the transaction of `connection` if there is one. Concurrent pushes share a request."""
-        return (await self.push_many([self.message(data, **options)], connection=connection))[0]
+        return (await self._push([self._message(data, options)], connection))[0]
 
     async def push_many(self, messages: Iterable[T | Message[T]], *, connection: object = None) -> list[PushResult]:
         """Pushes up to 100,000 payloads or prepared messages, and returns a result for each. Those without a key share one request."""
-        client, prepared = self._client, self._messages(messages)
+        return await self._push(self._messages(messages), connection)
+
+    async def _push(self, prepared: list[Message[T]], connection: object) -> list[PushResult]:
+        client = self._client
         if client._capture is not None:
             return self._captured(prepared, connection)
         if connection is not None:
             await client._receipts.run_async(_sql.push(prepared), connection)
             return _sql.staged(prepared)
         push = Push(prepared)
-        await self._send_timers(timers(prepared))
+        if push.count < len(prepared):
+            await self._send_timers(timers(prepared))
         if push.count:
             await client._producer.send(self.name, push)
         return push.results()

@@ -26,16 +26,16 @@ class Producer:
         self._tasks: dict[Key, asyncio.Task[None]] = {}
         self._orders: dict[asyncio.AbstractEventLoop, KeyOrder] = {}
         self._held: dict[Call, Key] = {}
-        self._finished: dict[Call, asyncio.Event] = {}
+        self._finished: dict[Call, asyncio.Future[None]] = {}
 
     async def send(self, queue: str, push: Call) -> None:
         key = (loop := asyncio.get_running_loop(), queue, type(push))
-        finished = self._finished[push] = asyncio.Event()
+        finished = self._finished[push] = loop.create_future()
         if not push.names or self._orders.setdefault(loop, KeyOrder()).enter(push):
             self._join(key, push)
         else:
             self._held[push] = key
-        await finished.wait()
+        await finished
 
     async def flush(self) -> None:
         """Waits for this loop's pushes, including those whose tasks have been created but have not started."""
@@ -89,8 +89,9 @@ class Producer:
         """Wakes the callers, and lets the changes that have waited for these calls join their lines."""
         order, waiting = self._orders.get(loop, KeyOrder()), deque(finished)
         while waiting:
-            self._finished.pop(push := waiting.popleft()).set()
-            for released in order.leave(push):
+            if not (future := self._finished.pop(push := waiting.popleft())).cancelled():
+                future.set_result(None)
+            for released in order.leave(push) if push.names else ():
                 # A loop that cancels its tasks is about to close, and would not run a new one.
                 released.outcome = Cancelled() if is_cancelled else released.outcome
                 if released.outcome is None:

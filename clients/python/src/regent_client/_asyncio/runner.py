@@ -1,19 +1,20 @@
 import asyncio
 import contextvars
 import inspect
+import math
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import Any
 
 from .._api import Steps
-from .._clock import call_later, monotonic
+from .._clock import Timer, call_later, monotonic
 from .._errors import Cancelled
 from .._fork import end_child
 from .._signals import Ending
 from .._work.consumer import Consumer
-from .._work.crew import Crew
+from .._work.crew import TIMER_SLACK_SECONDS, Crew
 from .._work.exchange import Exchange
 from .._work.options import Plan
 from .._work.run import Run, WrongForm
@@ -28,12 +29,14 @@ _tasks: set[asyncio.Task[Any]] = set()
 class Runner:
     """Carries out the decisions of a crew in tasks."""
 
-    def __init__(self, crew: Crew, senders: Mapping[Consumer, Callable[[Steps[Any]], Awaitable[Any]]]) -> None:
+    def __init__(self, crew: Crew, senders: Mapping[Consumer, Callable[[Steps[Any]], Coroutine[Any, Any, Any]]]) -> None:
         self._crew, self._senders = crew, senders
         self._loop, self._context, self._pid = asyncio.get_running_loop(), contextvars.copy_context(), os.getpid()
         self._neighbours = _crews.setdefault(self._loop, set())
         self._changed = asyncio.Event()
         self._caller = asyncio.current_task()
+        self._timer: Timer | None = None
+        self._wake_at = math.inf
 
     async def run(self) -> Ending:
         self._neighbours.add(self._crew)
@@ -45,6 +48,8 @@ class Runner:
             self._crew.fail(cancelled)
             await self._dispatch()
         finally:
+            if self._timer:
+                self._timer.cancel()
             self._neighbours.remove(self._crew)
             if not self._neighbours:
                 del _crews[self._loop]
@@ -58,7 +63,7 @@ class Runner:
             self._changed.clear()
             now = monotonic()
             for consumer, exchange in crew.exchanges(now):
-                _tasks.add(task := asyncio.ensure_future(self._senders[consumer](exchange.steps)))
+                _tasks.add(task := self._loop.create_task(self._senders[consumer](exchange.steps)))
                 exchange.cancel = task.cancel
                 task.add_done_callback(partial(self._answer, exchange))
             if crew.has_stopped(now):
@@ -68,12 +73,24 @@ class Runner:
                     # Each job has a task and a context of its own, so it inherits nothing from the previous one.
                     _tasks.add(task := self._loop.create_task(self._run_job(consumer), context=self._context.copy()))
                     task.add_done_callback(self._reap)
-            timer = call_later(crew.idle_seconds(now), self._changed.set)
+            self._wake_within(crew.idle_seconds(now), now)
             await self._changed.wait()
-            timer.cancel()
+
+    def _wake_within(self, seconds: float, now: float) -> None:
+        if now + seconds < self._wake_at - TIMER_SLACK_SECONDS:
+            if self._timer:
+                self._timer.cancel()
+            self._timer, self._wake_at = call_later(seconds, self._wake), now + seconds
+
+    def _wake(self) -> None:
+        self._wake_at = math.inf
+        self._changed.set()
 
     def _holds_jobs(self, now: float) -> bool:
-        return any([crew.holds_jobs(now) for crew in self._neighbours])
+        holds = False
+        for crew in self._neighbours:
+            holds |= crew.holds_jobs(now)
+        return holds
 
     def _answer(self, exchange: Exchange, task: asyncio.Task[Any]) -> None:
         _tasks.remove(task)

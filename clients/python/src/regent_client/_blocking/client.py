@@ -144,18 +144,22 @@ class Queue(BaseQueue[T], Source[T]):
 
     def push(self, data: T, *, connection: object = None, **options: Unpack[MessageOptions]) -> PushResult:
         """Pushes one message, in the transaction of `connection` if there is one. Concurrent pushes share a request."""
-        return self.push_many([self.message(data, **options)], connection=connection)[0]
+        return self._push([self._message(data, options)], connection)[0]
 
     def push_many(self, messages: Iterable[T | Message[T]], *, connection: object = None) -> list[PushResult]:
         """Pushes up to 100,000 payloads or prepared messages, and returns a result for each. Those without a key share one request."""
-        client, prepared = self._client, self._messages(messages)
+        return self._push(self._messages(messages), connection)
+
+    def _push(self, prepared: list[Message[T]], connection: object) -> list[PushResult]:
+        client = self._client
         if client._capture is not None:
             return self._captured(prepared, connection)
         if connection is not None:
             client._receipts.run(_sql.push(prepared), connection)
             return _sql.staged(prepared)
         push = Push(prepared)
-        self._send_timers(timers(prepared))
+        if push.count < len(prepared):
+            self._send_timers(timers(prepared))
         if push.count:
             client._producer.send(self.name, push)
         return push.results()
