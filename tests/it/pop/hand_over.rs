@@ -116,6 +116,27 @@ async fn the_cursor_decides_whether_the_push_may_lease() {
     }
 }
 
+/// These columns outlast the ack of the message that they describe, and must not be applied to the next one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_counts_of_an_earlier_message_are_cleared_by_the_next_lease() {
+    let db = Database::migrated().await;
+    let broker = Broker::start(&db.url, Road::Fused).await;
+    prepare(&broker).await;
+    let counts = "SELECT num_nonnulls(excused_attempts, expired_ends) FROM queen.log_consumers";
+    for (id, change) in [
+        ("a", "UPDATE queen.log_consumers SET excused_attempts = 20"),
+        ("b", "UPDATE queen.log_consumers SET expired_ends = ARRAY[committed]"),
+    ] {
+        let waiting = park(&broker, long_poll(pop())).await;
+        db.execute(change).await;
+        broker.push_ids("q", "p", [id]).await;
+        let popped = waiting.await.unwrap();
+        assert_eq!(deliveries(&popped), [(id, 1)]);
+        assert_eq!(sqlx::query_scalar::<_, i32>(counts).fetch_one(&db.pool).await.unwrap(), 0, "{change}");
+        assert!(broker.ack("g", popped.items("completed")).await[0].success);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_cursor_does_not_hold_up_the_push() {
     let db = Database::migrated().await;

@@ -163,8 +163,7 @@ txns AS (
   UPDATE queen.log_consumers c
   SET worker_id = u.worker_id, batch_end = u.batch_end, lease_acquired_at = statement_timestamp(),
     lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds),
-    attempts = CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1 ELSE 1 END,
-    attempt_start = c.committed + 1, attempt_end = u.batch_end
+    attempts = queen.next_attempt(c), attempt_start = c.committed + 1, attempt_end = u.batch_end
   FROM (
     SELECT u.partition_id, u.base, u.worker_id, u.batch_end, u.lease_seconds,
       coalesce(
@@ -176,9 +175,8 @@ txns AS (
     WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups
       WHERE id = ANY ($16) AND NOT conflation AND NOT fenced AND set_config('lock_timeout', '100ms', true) <> ''))
     OFFSET 0) u
-  -- Lease only if the cursor has no row lock, lease, retry delay or pause, and the group has completed all earlier messages.
-  WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL AND c.handed_out IS NULL
-    AND c.committed = u.base - 1 AND (c.paused_until > statement_timestamp()) IS NOT TRUE
+  -- Lease only if the cursor is plain and has no row lock, and the group has completed all earlier messages.
+  WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND queen.is_plain_cursor(c, u.worker_id) AND c.committed = u.base - 1
   RETURNING u.partition_id, c.ctid AS address, c.attempts)
 \endif
 -- The branches run in order, so partitions are locked first, then new keys, and then cursors. The lock timeout is set
