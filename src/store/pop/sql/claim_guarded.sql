@@ -9,7 +9,7 @@ UPDATE queen.log_consumers c
 SET worker_id = u.worker_id, batch_end = least(p.last_offset, c.committed + u.messages_max),
   lease_acquired_at = statement_timestamp(),
   lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds),
-  attempts = CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1 WHEN c.attempt_end > c.committed THEN 2 ELSE 1 END,
+  attempts = queen.next_attempt(c),
   attempt_start = c.committed + 1, attempt_end = least(p.last_offset, c.committed + u.messages_max)
 FROM (
   SELECT u.*,
@@ -33,9 +33,7 @@ FROM (
     (SELECT name, last_offset, log_start FROM queen.log_partitions
       WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1)
     LIMIT 1) p
--- Lease only if the cursor has no row lock, lease, retry delay or pause, and its next message is stored.
-WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL AND c.handed_out IS NULL
-  AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start AND (c.paused_until > statement_timestamp()) IS NOT TRUE
-  -- Only `claim.sql` can decide whether a message must be delivered alone, and which attempts are excused.
-  AND c.expired_ends IS NULL AND c.excused_attempts IS NULL AND (c.attempts IS NULL OR NOT queen.is_paced_lease(u.worker_id))
+-- Lease only if the cursor is plain and has no row lock, and its next message is stored.
+WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND queen.is_plain_cursor(c, u.worker_id)
+  AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start
 RETURNING u.ord, c.ctid::text, p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end AS has_more
