@@ -81,6 +81,7 @@ pub struct Popped {
     #[serde(default)]
     pub autopilot: Option<Autopilot>,
     pub ordered: Option<bool>,
+    pub lease_seconds: Option<i64>,
     pub retry_limit: Option<i64>,
     pub priority: Option<i64>,
     pub higher_priority: Option<i64>,
