@@ -126,11 +126,13 @@ fn each_variant_of_the_append_has_its_own_parts() {
         (Append::SharedHandOver, 23, [true, false, true]),
         (Append::Staged, 18, [false, false, false]),
     ] {
-        let sql = append.sql();
-        assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
-        let parts = ["handed_over", "queen.log_age_lists", "queen.append_shared"].map(|part| sql.contains(part));
-        assert_eq!(parts, expected, "{sql}");
-        assert!(!sql.contains('\\'), "{sql}");
+        for lists in [false, expected[0]] {
+            let sql = append.sql(lists);
+            assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
+            let parts = ["handed_over", "queen.log_age_lists", "queen.append_shared"].map(|part| sql.contains(part));
+            assert_eq!((parts, sql.contains("queen.leases")), (expected, lists), "{sql}");
+            assert!(!sql.contains('\\'), "{sql}");
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::broker::ready::waiter::LeaseTerms;
 use crate::store::catalog::groups::GroupRow;
 
 /// Describes the lease that a push may take on behalf of this waiting pop. Returns `None` unless the pop is a long poll
-/// for one partition, without `autoAck`, on a queue with no option that affects delivery.
+/// without `autoAck`, on a queue with no option that affects delivery.
 pub(super) fn terms(
     request: &PopRequest,
     queue: &Queue,
@@ -27,14 +27,16 @@ pub(super) fn terms(
     let budget = Budget { messages: sizes.batch, partitions: sizes.width(group.conflation) };
     let seconds = request.lease_seconds_on(&queue.options);
     let is_plain = claim_for(queue, group.id, budget, seconds, group.conflation).has_plain_options();
-    let wants_one_lease =
-        request.wait && !request.auto_ack && budget.partitions == 1 && queue.options.min_pop_wait_time <= 0;
-    (is_plain && wants_one_lease && queue.is_plain_for(&request.group)).then(|| LeaseTerms {
+    let wants_lease = request.wait && !request.auto_ack && queue.options.min_pop_wait_time <= 0;
+    // Autopilot divides the partitions among the consumers when the messages arrive, so its earlier choice is outdated.
+    let is_width_fixed = budget.partitions == 1 || !request.delegated.partitions;
+    (is_plain && wants_lease && is_width_fixed && queue.is_plain_for(&request.group)).then(|| LeaseTerms {
         is_paced,
         is_detailed: request.wants_details,
         queue: queue.clone(),
         group: group.id,
-        messages_max: sizes.batch,
+        messages_max: budget.messages,
+        partitions_max: budget.partitions,
         seconds,
     })
 }
@@ -42,7 +44,7 @@ pub(super) fn terms(
 /// A lease that a push has taken for a pop. Dropping this value releases the lease.
 #[derive(Debug)]
 pub(super) struct HandedLease {
-    span: ClaimedSpan,
+    spans: Vec<ClaimedSpan>,
     lease: Undelivered,
 }
 
@@ -50,11 +52,12 @@ impl HandedLease {
     /// Converts the lease into the form that the pop delivers from. Returns `None`, which releases the lease, if the
     /// queue or consumer group has changed while the pop waited.
     pub(super) fn into_claims(self, queue: &Queue, group: &GroupRow) -> Option<Claims> {
-        if !Arc::ptr_eq(&self.span.queue, queue) || self.span.group != group.id || group.conflation {
+        let first = self.spans.first()?;
+        if !Arc::ptr_eq(&first.queue, queue) || first.group != group.id || group.conflation {
             return None;
         }
         meter().handed_over();
-        Some(Claims { spans: vec![self.span], leases: self.lease, ..Claims::default() })
+        Some(Claims { spans: self.spans, leases: self.lease, ..Claims::default() })
     }
 }
 
@@ -73,11 +76,18 @@ impl ParkedPop {
     /// Ends the wait. Returns the lease that a push has taken on this pop's behalf, if any.
     pub(super) fn leave(&mut self) -> Option<Box<HandedLease>> {
         self.parked.leave();
-        let (LeaseTerms { queue, group, .. }, claimed) = self.parked.take_lease()?;
-        let lease = Undelivered::new(vec![(claimed.partition, group, claimed.lease_id)], &self.returns);
+        let (LeaseTerms { queue, group, .. }, ranges) = self.parked.take_lease()?;
+        let held = ranges.iter().map(|claimed| (claimed.partition, group, claimed.lease_id)).collect();
+        let span = |claimed| ClaimedSpan {
+            queue: queue.clone(),
+            group,
+            claimed,
+            conflating: false,
+            times: Default::default(),
+        };
         Some(Box::new(HandedLease {
-            span: ClaimedSpan { queue, group, claimed, conflating: false, times: Default::default() },
-            lease,
+            spans: ranges.into_iter().map(span).collect(),
+            lease: Undelivered::new(held, &self.returns),
         }))
     }
 }

@@ -24,6 +24,8 @@ pub(super) struct GuardedFlush {
     pub(super) flushed: Flushed,
     /// Whether partitions were read first. If not, a failed guard may only mean that the cache was outdated.
     pub(super) has_read: bool,
+    /// The number of waiting pops that have received a lease.
+    pub(super) pops_served: usize,
 }
 
 /// How far [`flush`] got.
@@ -90,7 +92,8 @@ pub(super) async fn flush(
             return Err(error);
         }
     };
-    let landed = committed.appended.with_hand_overs(hand_overs.finish(&committed.leased, &committed.placements));
+    let handed = hand_overs.finish(&committed.leased, &committed.placements);
+    let landed = committed.appended.with_hand_overs(handed.cursors);
     let (mut stored, mut flushed) = (Vec::with_capacity(batches.len()), Flushed { outcomes: Vec::new(), landed });
     for ((batch, nth), mut outcomes) in std::mem::take(batches).into_iter().zip(included).zip(outcomes) {
         if let Some(shift) = nth.and_then(|nth| *committed.shifts.get(nth)?) {
@@ -103,7 +106,7 @@ pub(super) async fn flush(
             batches.push(batch);
         }
     }
-    Ok(Attempt::Sent(GuardedFlush { stored, flushed, has_read }))
+    Ok(Attempt::Sent(GuardedFlush { stored, flushed, has_read, pops_served: handed.pops }))
 }
 
 /// Tries to store `batches` with one statement if they are a single job of pushes from SQL, whose partition is cached.

@@ -1,19 +1,25 @@
 //! Lets a push lease its new messages to waiting pops in the statement that stores them (`ready/hand_over.rs`). This
 //! file chooses the leases, and passes them to the pops after the commit.
 //!
+//! A flush fills the pop that has waited longest, up to its batch and its number of partitions, and then the next one.
+//! A pop belongs to one flush at a time, so concurrent flushes never wait for each other.
+//!
 //! A lease that no pop receives is released. While a move pauses the tenant or the cursor is locked, the broker retries
 //! the release. It stops when the lease expires, or about a second into its own shutdown.
 
 use std::time::{Duration, Instant};
+
+use smallvec::SmallVec;
 
 use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
 use crate::broker::messages::append::GuardedAppend;
 use crate::broker::messages::meter::meter;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::hand_over::Reservation;
-use crate::ids::{GroupId, Offset, PartitionId};
+use crate::broker::ready::waiter::LeaseTerms;
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
-use crate::store::messages::guarded::NewLease;
+use crate::store::messages::guarded::{GuardedSegment, NewLease};
 use crate::store::messages::shared::{Placement, placement_of};
 use crate::store::pop::claims::Claimed;
 
@@ -24,20 +30,105 @@ const LEASE_LOSS_MAX: Duration = Duration::from_secs(1);
 /// The leases that one push statement takes on behalf of waiting pops.
 #[derive(Debug)]
 pub(super) struct HandOvers<'a> {
-    /// The leases to take, each with its pop, sorted by partition.
     planned: Vec<Planned<'a>>,
     returns: &'a LeaseReturns,
     started: Instant,
 }
 
+/// The lease for one pop.
 #[derive(Debug)]
 struct Planned<'a> {
     pop: Reservation<'a>,
-    lease: NewLease,
-    partition_name: String,
+    lease_id: LeaseId,
+    ranges: SmallVec<Range, 1>,
+    /// The room in the pop's batch. It is negative if the last range ends before its segment does.
+    messages_left: i64,
+}
+
+/// The messages to lease in one partition, at the offsets that the push expects.
+#[derive(Debug)]
+struct Range {
+    partition: PartitionId,
+    name: String,
     first: Offset,
-    /// Whether the segment has more messages than the pop takes.
-    more: bool,
+    last: Offset,
+}
+
+/// What the waiting pops have received from one statement.
+#[derive(Debug, Default)]
+pub(super) struct HandedOver {
+    /// The leased partitions, each with its pop's group, sorted.
+    pub(super) cursors: Vec<(PartitionId, GroupId)>,
+    pub(super) pops: usize,
+}
+
+impl<'a> Planned<'a> {
+    fn new(store: &Store, pop: Reservation<'a>, row: &GuardedSegment<'_>) -> Planned<'a> {
+        let (lease_id, messages_left) = (store.ids().lease_on(row.segment.partition), pop.terms().messages_max);
+        let mut planned = Planned { pop, lease_id, ranges: SmallVec::new(), messages_left };
+        planned.add(store, row);
+        planned
+    }
+
+    fn accepts(&self, row: &GuardedSegment<'_>) -> bool {
+        self.messages_left > 0
+            && (self.ranges.len() as i64) < self.pop.terms().partitions_max
+            && self.pop.may_add(row.expected.key.queue, row.segment.partition)
+    }
+
+    fn add(&mut self, store: &Store, row: &GuardedSegment<'_>) {
+        // The id of a lease on one partition encodes that partition, which saves the row in `queen.leases`.
+        if self.ranges.len() == 1 {
+            self.lease_id = store.ids().lease_on_many();
+        }
+        let (first, count) = (row.segment.base_offset, row.segment.hashes.len() as i64);
+        let last = Offset(first.0 + count.min(self.messages_left) - 1);
+        self.ranges.push(Range { partition: row.segment.partition, name: row.expected.key.name.clone(), first, last });
+        self.messages_left -= count;
+    }
+
+    fn lease_id(&self) -> LeaseId {
+        let terms = self.pop.terms();
+        self.lease_id.paced_if(terms.is_paced).detailed_if(terms.is_detailed)
+    }
+
+    fn leases(&self) -> impl Iterator<Item = NewLease> {
+        let (&LeaseTerms { group, seconds, .. }, lease_id) = (self.pop.terms(), self.lease_id());
+        self.ranges.iter().map(move |&Range { partition, last, .. }| NewLease {
+            partition,
+            group,
+            lease_id,
+            last,
+            seconds,
+        })
+    }
+}
+
+impl Range {
+    /// Returns the range as it was stored, or `None` if the statement did not lease it.
+    fn into_claimed(
+        self,
+        lease_id: LeaseId,
+        attempts: &[(PartitionId, i32)],
+        placements: &[Placement],
+    ) -> Option<Claimed> {
+        let Range { partition, name, first, last } = self;
+        let nth = attempts.binary_search_by_key(&partition, |(partition, _)| *partition).ok()?;
+        let shift = placement_of(placements, partition).map_or(0, |placement| placement.shift);
+        let (first, last) = (Offset(first.0 + shift), Offset(last.0 + shift));
+        Some(Claimed {
+            partition,
+            name,
+            committed: Offset(first.0 - 1),
+            first,
+            last,
+            lease_id,
+            attempt: attempts[nth].1,
+            excused_attempts: 0,
+            is_suspect: false,
+            segments: Default::default(),
+        })
+    }
 }
 
 impl<'a> HandOvers<'a> {
@@ -48,72 +139,54 @@ impl<'a> HandOvers<'a> {
         returns: &'a LeaseReturns,
         append: &GuardedAppend<'_>,
     ) -> HandOvers<'a> {
-        let mut planned = Vec::new();
-        // A new partition has no cursor that could be leased.
+        let mut planned: Vec<Planned<'a>> = Vec::new();
+        // A new partition has no cursor that could be leased. The segments of a queue follow each other.
         for row in append.sealed().filter(|row| !row.expected.is_new) {
-            let (key, partition, first) = (&row.expected.key, row.segment.partition, row.segment.base_offset);
-            let Some(pop) = ready.reserve(key.queue, partition) else { continue };
-            let (terms, count) = (pop.terms(), row.segment.hashes.len() as i64);
-            let lease = NewLease {
-                partition,
-                group: terms.group,
-                lease_id: store.ids().lease_on(partition).paced_if(terms.is_paced).detailed_if(terms.is_detailed),
-                last: Offset(first.0 + count.min(terms.messages_max) - 1),
-                seconds: terms.seconds,
-            };
-            let more = count > terms.messages_max;
-            planned.push(Planned { pop, lease, partition_name: key.name.to_string(), first, more });
+            if let Some(open) = planned.last_mut().filter(|open| open.accepts(&row)) {
+                open.add(store, &row);
+            } else if let Some(pop) = ready.reserve(row.expected.key.queue, row.segment.partition) {
+                planned.push(Planned::new(store, pop, &row));
+            }
         }
-        planned.sort_unstable_by_key(|planned| planned.lease.partition);
         HandOvers { planned, returns, started: Instant::now() }
     }
 
     /// Returns the leases that the push statement should take for waiting pops, sorted by partition.
     pub(super) fn leases(&self) -> Vec<NewLease> {
-        self.planned.iter().map(|planned| planned.lease).collect()
+        let mut leases: Vec<NewLease> = self.planned.iter().flat_map(Planned::leases).collect();
+        leases.sort_unstable_by_key(|lease| lease.partition);
+        leases
     }
 
-    /// Passes the new leases to their waiting pops after the commit. Returns the partition and group of each lease that
-    /// a pop accepted, sorted. `attempts` lists each leased partition with its delivery attempt number.
-    pub(super) fn finish(
-        self,
-        attempts: &[(PartitionId, i32)],
-        placements: &[Placement],
-    ) -> Vec<(PartitionId, GroupId)> {
-        let (tried, took) = (self.planned.len(), self.started.elapsed());
-        let (mut handed, mut unwanted) = (Vec::with_capacity(attempts.len()), Vec::new());
-        for Planned { pop, lease, partition_name, first, more } in self.planned {
-            let NewLease { partition, group, lease_id, last, seconds } = lease;
-            let Ok(nth) = attempts.binary_search_by_key(&partition, |(partition, _)| *partition) else { continue };
-            let shift = placement_of(placements, partition).map_or(0, |placement| placement.shift);
-            let (first, last) = (Offset(first.0 + shift), Offset(last.0 + shift));
-            let claimed = Claimed {
-                partition,
-                name: partition_name,
-                committed: Offset(first.0 - 1),
-                first,
-                last,
-                lease_id,
-                attempt: attempts[nth].1,
-                excused_attempts: 0,
-                is_suspect: false,
-                segments: Default::default(),
-            };
+    /// Passes the new leases to their waiting pops after the commit. `attempts` lists each leased partition with its
+    /// delivery attempt number.
+    pub(super) fn finish(self, attempts: &[(PartitionId, i32)], placements: &[Placement]) -> HandedOver {
+        let tried = self.planned.iter().map(|planned| planned.ranges.len()).sum();
+        let (mut handed, mut unwanted, took) = (HandedOver::default(), Vec::new(), self.started.elapsed());
+        for planned in self.planned {
+            let (&LeaseTerms { group, seconds, .. }, lease_id) = (planned.pop.terms(), planned.lease_id());
+            let Planned { pop, ranges, messages_left, .. } = planned;
+            let cut = ranges.last().filter(|_| messages_left < 0).map(|range| range.partition);
+            let mut lease = Vec::with_capacity(ranges.len());
+            lease.extend(ranges.into_iter().filter_map(|range| range.into_claimed(lease_id, attempts, placements)));
+            let before = handed.cursors.len();
+            handed.cursors.extend(lease.iter().map(|claimed| (claimed.partition, group)));
             let is_fresh = took <= LEASE_LOSS_MAX.min(Duration::from_secs(seconds.unsigned_abs()) / 10);
-            if is_fresh && pop.hand_over(claimed, more) {
-                handed.push((partition, group));
+            if is_fresh && pop.hand_over(lease, cut) {
+                handed.pops += 1;
             } else {
-                unwanted.push((partition, group, lease_id));
+                unwanted.extend(handed.cursors.drain(before..).map(|(partition, group)| (partition, group, lease_id)));
             }
         }
         drop(Undelivered::new(unwanted, self.returns));
-        meter().hand_overs.count(handed.len(), tried);
+        meter().hand_overs.count(handed.cursors.len(), tried);
+        handed.cursors.sort_unstable();
         handed
     }
 
     /// Call this if PostgreSQL's response was lost. It releases every lease that the push may have taken for a pop.
     pub(super) fn release_in_doubt(self, store: &Store) {
-        let leases: Vec<_> = self.planned.iter().map(|planned| planned.lease.holder()).collect();
+        let leases: Vec<_> = self.leases().iter().map(NewLease::holder).collect();
         if leases.is_empty() {
             return;
         }

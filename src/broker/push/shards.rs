@@ -292,7 +292,7 @@ impl Shard {
             let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails, ready.has_peers());
             let attempt =
                 guarded::flush(&self.store, ready, &self.returns, append, partitions, cached_min.take()).await?;
-            let GuardedFlush { stored, flushed, has_read } = match (attempt, &mut side) {
+            let GuardedFlush { stored, flushed, has_read, pops_served } = match (attempt, &mut side) {
                 (Attempt::Sent(sent), _) => sent,
                 (Attempt::Mixed(marks), Some(side)) => {
                     self.set_aside(memory, partitions, marks, side);
@@ -302,7 +302,8 @@ impl Shard {
             };
             attempts += 1;
             if !stored.is_empty() {
-                memory.were_pops_waiting = 2 * flushed.landed.handed_over().len() > stored.len();
+                // A pop that took many partitions counts once, because the next flush is unlikely to find it waiting.
+                memory.were_pops_waiting = 2 * pops_served > stored.len();
                 self.committed(stored, flushed, started);
                 // Partitions whose guards have failed must not delay the next pushes to the others.
                 if let Some(side) = side.as_mut().filter(|_| !has_read && !partitions.is_empty()) {

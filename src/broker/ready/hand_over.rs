@@ -1,9 +1,9 @@
 //! Hand-over: a push leases its messages to a waiting pop, in the same statement that stores them. The pop then needs
 //! no statement of its own to take the lease.
 //!
-//! The push reserves the pop that has waited longest, and gives it the lease after the commit. The statement takes the
-//! lease only if the cursor is not leased, delayed or locked, and has no earlier messages to deliver. A reserved pop
-//! can still time out or be cancelled. The push must then release the lease (`push/hand_over.rs`).
+//! The push reserves the pop that has waited longest, and gives it the lease after the commit. The statement leases a
+//! partition only if its cursor is plain (`queen.is_plain_cursor`) and unlocked, and has no earlier messages to deliver.
+//! A reserved pop can still time out or be cancelled. The push must then release the lease (`push/hand_over.rs`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,28 +42,39 @@ impl Reservation<'_> {
         &self.terms
     }
 
-    /// Gives a committed lease to the waiting pop and wakes it. `more` says whether messages follow the leased ones.
+    /// Whether the push may add this partition to the pop's lease.
+    pub fn may_add(&self, queue: QueueId, partition: PartitionId) -> bool {
+        self.terms.queue.id == queue && self.group.state().may_hand_over(partition)
+    }
+
+    /// Gives a committed lease to the waiting pop and wakes it. `cut` is the partition, if any, in which messages follow
+    /// the leased ones.
     ///
-    /// Returns false if the pop has stopped waiting for this push. On success, the caller need not announce the new
-    /// messages to this consumer group.
-    pub fn hand_over(self, claimed: Claimed, more: bool) -> bool {
-        let (partition, lease) = (claimed.partition, claimed.lease_id.mark());
+    /// Returns false if the lease is empty, or the pop has stopped waiting for this push. On success, the caller need
+    /// not announce the new messages to this consumer group.
+    pub fn hand_over(self, lease: Vec<Claimed>, cut: Option<PartitionId>) -> bool {
+        let Some(mark) = lease.first().map(|claimed| claimed.lease_id.mark()) else { return false };
+        let mut partitions = Vec::with_capacity(lease.len());
         let mut state = self.group.state();
         if !state.end_reservation(&self.waiter) {
             return false;
         }
+        for claimed in &lease {
+            if state.take_unlisted(claimed.partition) {
+                partitions.push(claimed.partition);
+            } else {
+                state.mark(claimed.partition);
+            }
+        }
         // Give the lease to the pop while holding the group's lock. A pop that stops waiting takes the same lock and
         // then checks whether it was given a lease, so it cannot miss this one.
-        self.waiter.give(claimed);
-        if state.take_unlisted(partition) {
-            drop(state);
-            let until = Instant::now() + Duration::from_secs(self.terms.seconds.unsigned_abs());
-            let (queue, group) = (self.terms.queue.clone(), self.group.clone());
-            let mut taken = Taken { index: self.index, queue, group, partitions: vec![partition] };
-            taken.settle(partition, Readiness::Hold(Hold::leased(until, more, lease)));
-        } else {
-            state.mark(partition);
-            drop(state);
+        self.waiter.give(lease);
+        drop(state);
+        let until = Instant::now() + Duration::from_secs(self.terms.seconds.unsigned_abs());
+        let (queue, group) = (self.terms.queue.clone(), self.group.clone());
+        let mut taken = Taken { index: self.index, queue, group, partitions };
+        while let Some(&partition) = taken.partitions().last() {
+            taken.settle(partition, Readiness::Hold(Hold::leased(until, cut == Some(partition), mark)));
         }
         self.waiter.wake();
         true

@@ -130,7 +130,7 @@ impl Parked {
 
     /// Returns the lease, if any, that a push acquired on behalf of this waiting pop. No push can hand over a lease
     /// after [`Parked::leave`].
-    pub fn take_lease(&self) -> Option<(LeaseTerms, Claimed)> {
+    pub fn take_lease(&self) -> Option<(LeaseTerms, Vec<Claimed>)> {
         self.waiter.take_lease()
     }
 

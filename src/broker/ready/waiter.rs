@@ -21,6 +21,8 @@ pub struct LeaseTerms {
     pub group: GroupId,
     /// The maximum number of messages to lease.
     pub messages_max: i64,
+    /// The maximum number of partitions to lease.
+    pub partitions_max: i64,
     pub seconds: i64,
     /// Whether the broker chose the size of the batch.
     pub is_paced: bool,
@@ -36,8 +38,8 @@ pub struct Waiter {
     woken: AtomicBool,
     notify: Notify,
     terms: Option<LeaseTerms>,
-    /// The lease that a push has taken on this pop's behalf, if any.
-    lease: Mutex<Option<Box<Claimed>>>,
+    /// The ranges that a push has leased on this pop's behalf, all with one lease id.
+    lease: Mutex<Vec<Claimed>>,
 }
 
 impl Waiter {
@@ -61,13 +63,13 @@ impl Waiter {
         self.terms.as_ref()
     }
 
-    pub(super) fn give(&self, lease: Claimed) {
-        *self.lease.lock() = Some(Box::new(lease));
+    pub(super) fn give(&self, lease: Vec<Claimed>) {
+        *self.lease.lock() = lease;
     }
 
-    pub(super) fn take_lease(&self) -> Option<(LeaseTerms, Claimed)> {
-        let lease = self.lease.lock().take()?;
-        Some((self.terms.clone()?, *lease))
+    pub(super) fn take_lease(&self) -> Option<(LeaseTerms, Vec<Claimed>)> {
+        let lease = std::mem::take(&mut *self.lease.lock());
+        Some((self.terms.as_ref().filter(|_| !lease.is_empty())?.clone(), lease))
     }
 
     /// Returns the sequence number that orders the waiter in every wait list.

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
+use crate::ids::{GroupId, LeaseId, LeaseScope, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::database::pool::Purpose;
 use crate::store::error::{StoreResult, Timed};
@@ -40,7 +40,7 @@ pub struct GuardedSegment<'a> {
 pub struct NewLease {
     pub partition: PartitionId,
     pub group: GroupId,
-    /// The id of the lease.
+    /// The id of the lease, which the partitions of one pop share.
     pub lease_id: LeaseId,
     /// The last offset that the lease covers.
     pub last: Offset,
@@ -112,11 +112,13 @@ impl Append {
         matches!(self, Append::Shared | Append::SharedHandOver)
     }
 
-    pub(in crate::store) fn sql(self) -> &'static str {
-        static VARIANTS: [OnceLock<String>; 6] = [const { OnceLock::new() }; 6];
-        VARIANTS[self as usize].get_or_init(|| {
+    /// `lists` says whether a lease covers several partitions, and so needs a row in `queen.leases`.
+    pub(in crate::store) fn sql(self, lists: bool) -> &'static str {
+        static VARIANTS: [OnceLock<String>; 12] = [const { OnceLock::new() }; 12];
+        VARIANTS[2 * self as usize + usize::from(lists)].get_or_init(|| {
             let variables = [
                 ("hands_over", self.hands_over()),
+                ("lists", lists),
                 ("registers", self == Append::Register),
                 ("shared", self.is_shared()),
                 ("staged", self == Append::Staged),
@@ -214,14 +216,13 @@ impl Store {
                 .value(LIST_MAX as i64);
             rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
         }
+        let sql = append.sql(leases.iter().any(|lease| self.ids().scope_of(lease.lease_id) == LeaseScope::Many));
         let mut commit = GuardedCommit::default();
         let written: StoreResult<Vec<WrittenRow>> = if append.is_shared() {
             let placements = &mut commit.placements;
-            Box::pin(shared::append(append.sql(), parameters, &mut connection, placements))
-                .timed("commit of push")
-                .await
+            Box::pin(shared::append(sql, parameters, &mut connection, placements)).timed("commit of push").await
         } else {
-            parameters.fetch(append.sql(), &mut connection).timed("commit of push").await
+            parameters.fetch(sql, &mut connection).timed("commit of push").await
         };
         let written = match written {
             // The lock timeout rolled the statement back, so report that nothing was stored. Usually another

@@ -1,6 +1,9 @@
 //! A builder for pop requests.
 
+use serde_json::{Value, json};
+
 use super::client::encode;
+use super::message::Message;
 
 #[derive(Clone, Debug)]
 pub struct Pop {
@@ -25,6 +28,18 @@ impl Pop {
     /// A pop from the queues that match a namespace or task.
     pub fn discover() -> Pop {
         Pop { path: "/api/v1/pop".to_owned(), query: Vec::new() }
+    }
+
+    /// The pop that Regent's own workers send by default, for the group `g` and this many free slots. It does not wait yet.
+    pub fn worker(queue: &str, slots: i64) -> Pop {
+        let pop = Pop::queue(queue).group("g").all().set("guardStart", true).lease(30).set("preferLeaseTime", true);
+        pop.offering(slots, 5)
+    }
+
+    /// Adds the parameters that Regent's own workers send with every pop. `deliveries_max` is their `maxDeliveries`.
+    pub fn offering(self, slots: i64, deliveries_max: u16) -> Pop {
+        let pop = self.batch(slots).partitions(slots).set("conflation", false).set("strictConflation", true);
+        pop.set("details", true).set("fallbackMaxDeliveries", deliveries_max)
     }
 
     /// Adds a query parameter.
@@ -67,5 +82,17 @@ impl Pop {
     pub fn target(&self) -> String {
         let pairs: Vec<String> = self.query.iter().map(|(k, v)| format!("{}={}", encode(k), encode(v))).collect();
         if pairs.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, pairs.join("&")) }
+    }
+}
+
+impl Message {
+    /// The item with which Regent's own workers complete a message from [`Pop::worker`].
+    pub fn worker_item(&self) -> Value {
+        json!({
+            "transactionId": self.transaction_id,
+            "partitionId": self.partition_id,
+            "leaseId": self.lease_id,
+            "offset": self.offset.unwrap(),
+        })
     }
 }

@@ -29,4 +29,5 @@ mod subscription;
 mod subscription_records;
 mod visibility;
 mod wake_ups;
+mod wide_hand_over;
 mod worker_rules;

@@ -42,17 +42,20 @@ impl GroupState {
         self.end_reservation(waiter);
     }
 
-    /// Reserves the longest-waiting pop, so that a push can lease `partition` directly to it. Returns `None` if:
-    ///
-    /// - `usable` rejects that pop,
-    /// - any partition already has messages to pop, or
-    /// - `partition` is leased, delayed or being tried by another pop.
+    /// Whether a push may lease `partition` to a waiting pop. It may not overtake partitions that already have messages
+    /// to pop, or take one that is leased, delayed or being tried by another pop.
+    pub(in crate::broker::ready) fn may_hand_over(&self, partition: PartitionId) -> bool {
+        !self.has_ready() && !self.is_held(partition)
+    }
+
+    /// Reserves the longest-waiting pop, so that a push can lease `partition` directly to it. Returns `None` if the push
+    /// may not, or if `usable` rejects that pop.
     pub(in crate::broker::ready) fn reserve<T>(
         &mut self,
         partition: PartitionId,
         usable: impl FnOnce(&Waiter) -> Option<T>,
     ) -> Option<(Arc<Waiter>, T)> {
-        if self.has_ready() || self.is_held(partition) {
+        if !self.may_hand_over(partition) {
             return None;
         }
         let first = self.waiters.first_entry()?;

@@ -1,8 +1,9 @@
 -- Stores one segment per partition in a single autocommit statement, if the partition is still as the broker expects.
 -- Returns a row for each partition that was written. `row_addresses.rs` explains the lookups by `ctid`.
 --
--- Four variables select the variant (`guarded.rs`). `registers` and `shared` exclude each other, and `registers` needs `hands_over`.
+-- Five variables select the variant (`guarded.rs`). `registers` excludes `shared`. `registers` and `lists` need `hands_over`.
 --   `hands_over`  Also leases the new messages to waiting pops, and returns a row with `attempt` set for each lease.
+--   `lists`       Also writes the row of `queen.leases` for each lease whose id can cover several partitions.
 --   `registers`   Also accepts partitions that are new or that retention has emptied, and registers them for retention.
 --                 The guard of a new partition is that its name is still free.
 --   `shared`      Stores a segment later than expected if other writers have appended (`shared.rs`). It also accepts
@@ -177,7 +178,16 @@ txns AS (
     OFFSET 0) u
   -- Lease only if the cursor is plain and has no row lock, and the group has completed all earlier messages.
   WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND queen.is_plain_cursor(c, u.worker_id) AND c.committed = u.base - 1
-  RETURNING u.partition_id, c.ctid AS address, c.attempts)
+  RETURNING u.partition_id, c.ctid AS address, c.attempts
+  \if :lists
+    , c.worker_id, c.lease_expires_at),
+lease_lists AS (
+  INSERT INTO queen.leases (id, partition_ids, expires_at)
+  SELECT worker_id, array_agg(partition_id), max(lease_expires_at) FROM handed_over
+  -- This is the bit `LEASE_MANY` of `src/ids.rs`.
+  WHERE get_byte(uuid_send(worker_id), 6) & 8 <> 0 GROUP BY worker_id
+  \endif
+  )
 \endif
 -- The branches run in order, so partitions are locked first, then new keys, and then cursors. The lock timeout is set
 -- only for the cursors.
