@@ -54,6 +54,7 @@ impl Deliverer {
             Box::pin(self.skipping.skip(&delivered)).await?;
             Box::pin(self.shrink_leases(&delivered)).await?;
         }
+        let leased = delivered.len();
         delivered.retain(|part| part.end.is_some());
         if has_follow_ups(&delivered) {
             Box::pin(self.check_follow_ups(request, &mut delivered, &mut Deliverable::new())).await?;
@@ -69,7 +70,8 @@ impl Deliverer {
         }
         let lease = shared_lease_id.unwrap_or(first.span.claimed.lease_id);
         let seconds_of = |part: &Delivered| request.lease_seconds_on(&part.span.queue.options);
-        if shared_lease_id.is_some() {
+        // A push has listed every partition that it handed over, and `queen.ack` insists on all that are listed.
+        if shared_lease_id.is_some() || delivered.len() < leased {
             let partitions: Vec<PartitionId> = delivered.iter().map(|d| d.span.claimed.partition).collect();
             // Queues can have different lease durations. Use the longest, so that the lease can be extended while any
             // of its partitions is still leased.

@@ -52,7 +52,8 @@ impl Store {
         };
         sqlx::query(
             "INSERT INTO queen.leases (id, partition_ids, expires_at) SELECT unnest($1::uuid[]), unnest($2::text[])::bigint[], \
-               clock_timestamp() + make_interval(secs => unnest($3::float8[]))",
+               clock_timestamp() + make_interval(secs => unnest($3::float8[])) \
+             ON CONFLICT (id) DO UPDATE SET partition_ids = excluded.partition_ids",
         )
         .bind(lists.iter().map(|list| list.lease.0).collect::<Vec<_>>())
         .bind(lists.iter().map(array).collect::<Vec<_>>())
