@@ -1,11 +1,18 @@
 -- Finds the partitions and the cursor of a lease on an ordered queue.
 
--- Decodes the internal partition id from a public partition id or a lease id, like `IdSpace::unscramble` in src/ids.rs.
+-- Decodes the internal partition id from a public partition id or a lease id.
 CREATE OR REPLACE FUNCTION queen.partition_in(id uuid) RETURNS bigint
 LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    RETURN queen.unscramble(id, (SELECT m.id_secret FROM queen.meta m));
+END $$;
+REVOKE ALL ON FUNCTION queen.partition_in FROM PUBLIC;
+
+-- Does the same without a query, like `IdSpace::unscramble` in src/ids.rs.
+CREATE OR REPLACE FUNCTION queen.unscramble(id uuid, secret bigint) RETURNS bigint
+LANGUAGE plpgsql IMMUTABLE STRICT AS $$
 DECLARE
     half constant bigint := 2147483647;
-    secret bigint := (SELECT m.id_secret FROM queen.meta m);
     key bigint := ('x' || right(replace(id::text, '-', ''), 16))::bit(64)::bigint;
     upper_half bigint := (key >> 31) & half;
     lower_half bigint := key & half;
@@ -23,13 +30,18 @@ BEGIN
     END LOOP;
     RETURN (upper_half << 31) | lower_half;
 END $$;
-REVOKE ALL ON FUNCTION queen.partition_in FROM PUBLIC;
+REVOKE ALL ON FUNCTION queen.unscramble FROM PUBLIC;
+
+-- Whether a text has the form of a lease id.
+CREATE OR REPLACE FUNCTION queen.is_lease_id(lease_id text) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN lease_id ~ '^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}$';
+GRANT EXECUTE ON FUNCTION queen.is_lease_id TO PUBLIC;
 
 -- Returns the partition ids of a lease, or an empty array if the lease id is malformed or not in the table leases.
 CREATE OR REPLACE FUNCTION queen.lease_partitions(lease_id text) RETURNS bigint[]
 LANGUAGE plpgsql STABLE STRICT AS $$
 BEGIN
-    IF lease_id !~ '^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}$' THEN
+    IF NOT queen.is_lease_id(lease_id) THEN
         RETURN '{}';
     ELSIF substr(lease_id, 16, 1) < '8' COLLATE "C" THEN
         RETURN ARRAY[queen.partition_in(lease_id::uuid)];
