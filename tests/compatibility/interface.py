@@ -12,7 +12,8 @@ import sqs
 
 # The functions and procedures that the manual shows or the clients call. All others are internal.
 PUBLIC_FUNCTIONS = (
-    "ack ack_offset caller_tenant cancel_timer delete_traces grant_ack grant_push interface_version push push_many require_tenant"
+    "ack ack_offset ack_offsets caller_tenant cancel_timer delete_traces grant_ack grant_push interface_version push push_many "
+    "require_tenant"
 ).split()
 # One line for each number of arguments that a function can be called with, so that adding an optional argument is no break.
 FUNCTIONS = f"""

@@ -1,6 +1,8 @@
+import type { Connection } from "./connection.js";
 import type { Services } from "./context.js";
 import { parseWith, type Parser } from "./handler.js";
 import { Http, type HttpOptions } from "./http.js";
+import { RunningJob, type Job } from "./job.js";
 import { encode } from "./json.js";
 import { checkOptions, type NoOptions } from "./known-options.js";
 import { Log, STANDARD_ERROR, type Logger } from "./log.js";
@@ -72,6 +74,13 @@ export class Regent {
   async work(workers: readonly WorkerDefinition[], options: { signal?: AbortSignal } = {}): Working {
     checkOptions("regent.work", options, ["signal"]);
     return runWorkers(workers, options.signal);
+  }
+
+  /** Completes jobs of a batch in your SQL transaction, with one statement. Call it last, and commit before the handler returns. */
+  async ackBatch(jobs: readonly Pick<Job, "ack">[], connection: Connection, options: NoOptions = {}): Promise<void> {
+    checkOptions("ackBatch", options, []);
+    if (!Array.isArray(jobs)) throw new TypeError("the first argument of ackBatch must be an array of jobs");
+    return RunningJob.ackBatch(jobs, connection);
   }
 
   /** Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429. */

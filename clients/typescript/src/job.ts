@@ -7,7 +7,7 @@ import type { Delivery, Lane } from "./lease.js";
 import { checkSenders, ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
 import type { Evaluate } from "./receipts.js";
 import { hasField } from "./responses.js";
-import { ackAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
+import { ackAfter, ackBatchAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
 import { timersFor } from "./timers.js";
 
 const COMMIT_POLL_MS = 10;
@@ -54,6 +54,8 @@ export interface Failure {
   isShared?: boolean;
 }
 
+type AckOutcome = "returned" | "duplicate" | "failed";
+
 export class RunningJob implements BatchJob {
   static {
     // Handlers destructure these methods and pass them on. As fields of each job, they would make `structuredClone` refuse it.
@@ -96,7 +98,7 @@ export class RunningJob implements BatchJob {
   #hasEnded = false;
   #isRepeat = false;
   #ackUnderWay: Promise<void> | undefined;
-  #lastAck: "returned" | "duplicate" | "failed" | undefined;
+  #lastAck: AckOutcome | undefined;
   /** In an ordered batch, the id of the SQL transaction that acknowledged the job. */
   #transaction: string | undefined;
   #hasNext = false;
@@ -212,13 +214,53 @@ export class RunningJob implements BatchJob {
     const evaluate = this.#worker.receipts.on(connection);
     this.#beginOwnAck("staged");
     try {
-      await this.#inTurn(() => this.#ackInSql(evaluate));
+      await RunningJob.#inTurn([this], [this], () => this.#ackInSql(evaluate));
       this.ackError = undefined;
     } catch (error) {
       this.ackError = error;
       throw error;
     }
     this.#checkMayAck();
+  }
+
+  /** Does what `ack` does for each job in order, in one statement. */
+  static async ackBatch(jobs: readonly Pick<Job, "ack">[], connection: Connection): Promise<void> {
+    const running = [...new Set(jobs)].filter((job): job is RunningJob => #lane in job);
+    if (running[0]) await RunningJob.#ackTogether(running, running[0].#worker.receipts.on(connection));
+    // A test has built the others.
+    for (const job of jobs) if (!(#lane in job)) await job.ack(connection);
+  }
+
+  static async #ackTogether(jobs: RunningJob[], evaluate: Evaluate): Promise<void> {
+    // Whatever goes wrong, the handler must not complete these jobs by catching the error and returning.
+    for (const job of jobs) if (job.ownAck !== "committed") job.ownAck = "staged";
+    try {
+      for (const job of jobs) job.#beginOwnAck("staged");
+      const members = new Set(jobs);
+      const resuming = jobs.filter((job) => job.#previous && !members.has(job.#previous));
+      await RunningJob.#inTurn(jobs, resuming, () => RunningJob.#ackAllInSql(jobs, resuming, evaluate));
+      for (const job of jobs) job.ackError = undefined;
+    } catch (error) {
+      for (const job of jobs) job.ackError = error;
+      throw error;
+    }
+    for (const job of jobs) job.#checkMayAck();
+  }
+
+  static async #ackAllInSql(jobs: RunningJob[], resuming: RunningJob[], evaluate: Evaluate): Promise<void> {
+    const deliveries = jobs.map((job) => job.delivery);
+    const earlier = resuming.flatMap((job) => job.#previous ?? []).map((job) => ({ delivery: job.delivery, transaction: job.#transaction }));
+    const inner = new Set(jobs.map((job) => job.#previous));
+    const followed = jobs.filter((job) => job.#hasNext && !inner.has(job)).map((job) => job.delivery);
+    const refuse = (detail: string) => {
+      throw new TransactionError(`the ack of this batch would also complete an earlier job, ${detail}`, "ack_rejected");
+    };
+    const transaction = await afterCommit(
+      () => ackBatchAfter(evaluate, deliveries, earlier, followed),
+      () => jobs.forEach((job) => job.#checkMayAck()),
+      refuse,
+    );
+    for (const job of jobs) job.#transaction = transaction;
   }
 
   async ackAndPush(...messages: Message[]): Promise<void> {
@@ -230,7 +272,7 @@ export class RunningJob implements BatchJob {
     const body = `{"operations":${encode([ack, ...pushes])}${timers.length > 0 ? `,"timers":${JSON.stringify(timers)}` : ""}}`;
     this.#beginOwnAck("tried");
     type Result = { success: boolean; error: string; reason: string };
-    await this.#inTurn(async () => {
+    await RunningJob.#inTurn([this], [this], async () => {
       const options = { purpose: "work", accepts: hasField("success") } as const;
       const result = await this.#worker.http.send<Result>("POST", "/api/v1/transaction", body, options);
       if (!result.success) throw new TransactionError(result.error, result.reason);
@@ -242,31 +284,30 @@ export class RunningJob implements BatchJob {
   async #ackInSql(evaluate: Evaluate): Promise<void> {
     const previous = this.#previous;
     if (!(previous ?? this.#hasNext)) return ackInTransaction(evaluate, this.delivery);
-    const deadline = clock.now() + COMMIT_WAIT_MS;
-    let outcome: string;
-    while ((outcome = await ackAfter(evaluate, this.#lane, this.index, previous && previous.#transaction)) === UNDECIDED) {
-      if (clock.now() > deadline) this.#refuseAck("whose transaction is still open");
-      await sleep(COMMIT_POLL_MS);
-      this.#checkMayAck();
-    }
-    if (outcome === ROLLED_BACK) this.#refuseAck("whose ack was rolled back");
-    this.#transaction = outcome;
+    this.#transaction = await afterCommit(
+      () => ackAfter(evaluate, this.#lane, this.index, previous && previous.#transaction),
+      () => this.#checkMayAck(),
+      (detail) => this.#refuseAck(detail),
+    );
   }
 
-  /** An ack that overtook the previous job's would complete that job without its writes or pushes. */
-  async #inTurn(send: () => Promise<void>): Promise<void> {
+  /** An ack that overtook the previous job's would complete that job without its writes or pushes, so those in `waiting` wait for it. */
+  static async #inTurn(jobs: RunningJob[], waiting: RunningJob[], send: () => Promise<void>): Promise<void> {
     const run = async () => {
+      let outcome: AckOutcome = "returned";
       try {
-        if (this.#previous) await this.#awaitAck(this.#previous);
+        for (const job of waiting) if (job.#previous) await job.#awaitAck(job.#previous);
         await send();
-        this.#lastAck = "returned";
       } catch (error) {
-        this.#lastAck = error instanceof TransactionError && error.reason === "duplicate" ? "duplicate" : "failed";
+        outcome = error instanceof TransactionError && error.reason === "duplicate" ? "duplicate" : "failed";
         throw error;
+      } finally {
+        for (const job of jobs) job.#lastAck = outcome;
       }
     };
-    this.#ackUnderWay = run();
-    await this.#ackUnderWay.finally(() => (this.#ackUnderWay = undefined));
+    const underWay = run();
+    for (const job of jobs) job.#ackUnderWay = underWay;
+    await underWay.finally(() => jobs.forEach((job) => (job.#ackUnderWay = undefined)));
   }
 
   async #awaitAck(previous: RunningJob): Promise<void> {
@@ -297,4 +338,20 @@ export class RunningJob implements BatchJob {
     const message = `job ${this.id} cannot be acknowledged, because it or an earlier job of its partition has failed`;
     throw new TransactionError(message, "ack_rejected");
   }
+}
+
+/** Repeats an ack while the transaction of an ack that it relies on is open, and returns its own transaction. */
+async function afterCommit(
+  ack: () => Promise<string | undefined>,
+  checkMayAck: () => void,
+  refuse: (detail: string) => never,
+): Promise<string | undefined> {
+  const deadline = clock.now() + COMMIT_WAIT_MS;
+  let outcome: string | undefined;
+  while ((outcome = await ack()) === UNDECIDED) {
+    if (clock.now() > deadline) refuse("whose transaction is still open");
+    await sleep(COMMIT_POLL_MS);
+    checkMayAck();
+  }
+  return outcome === ROLLED_BACK ? refuse("whose ack was rolled back") : outcome;
 }

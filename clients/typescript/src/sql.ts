@@ -9,6 +9,8 @@ const PUSH = "SELECT count(queen.push(m->>0, m->>1, m->>2, m->>3, m->4)) FROM js
 const PUSH_ONE = "queen.push($1::text, $2::text, $3::text, $4::text)";
 const CANCEL = "queen.cancel_timer($1::text, $2::text)";
 const ACK = "queen.ack_offset($1::text, $2::text, $3::text::bigint)";
+const ACK_BATCH = `queen.ack_offsets(
+  string_to_array($1::text, ','), string_to_array($2::text, ','), string_to_array($3::text, ',')::bigint[])`;
 
 export const UNDECIDED = "undecided";
 export const ROLLED_BACK = "rolled back";
@@ -23,6 +25,23 @@ const ACK_AFTER = `SELECT CASE
     ELSE '${ROLLED_BACK}'
   END
   FROM (SELECT nullif($5::text, '')::xid8, $6::text, current_setting('regent_client.acks', true)) given (earlier, earlier_mark, marks)`;
+/** The same for a batch, which can follow an earlier ack in each of its partitions. */
+const ACK_BATCH_AFTER = `SELECT CASE
+    WHEN bool_or(earlier = pg_current_xact_id() OR pg_xact_status(earlier) = 'aborted') THEN '${ROLLED_BACK}'
+    WHEN count(earlier) > 0 THEN '${UNDECIDED}'
+    ELSE (ARRAY[
+      pg_current_xact_id()::text,
+      ${ACK_BATCH}::text,
+      set_config('regent_client.acks', concat(current_setting('regent_client.acks', true), $4::text), true)])[1]
+  END
+  FROM (SELECT (m->>0)::xid8, m->>1 FROM jsonb_array_elements($5::text::jsonb) m) given (earlier, earlier_mark)
+  WHERE (strpos(current_setting('regent_client.acks', true), earlier_mark) > 0 OR pg_xact_status(earlier) = 'committed') IS NOT TRUE`;
+
+/** An ack that a batch relies on, and the transaction in which it ran. */
+export interface EarlierAck {
+  delivery: Delivery;
+  transaction: string | undefined;
+}
 
 export async function pushInTransaction(evaluate: Evaluate, messages: Message[]): Promise<void> {
   await evaluate(...pushStatement(messages), { checksTenant: true });
@@ -54,8 +73,31 @@ export async function ackInTransaction(evaluate: Evaluate, { leaseId, partitionI
  */
 export async function ackAfter(evaluate: Evaluate, { deliveries }: Lane, index: number, earlier = ""): Promise<string> {
   const { leaseId, partitionId, offset } = deliveries[index] as Delivery;
-  const mark = (at: number) => (deliveries[at] && deliveries[at + 1] ? `<${partitionId} ${deliveries[at].offset}>` : "");
-  const outcome = await evaluate(ACK_AFTER, [leaseId, partitionId, String(offset), mark(index), earlier, mark(index - 1)]);
+  const mark = (at: number) => (deliveries[at] && deliveries[at + 1] ? markOf(deliveries[at]) : "");
+  return required(await evaluate(ACK_AFTER, [leaseId, partitionId, String(offset), mark(index), earlier, mark(index - 1)]));
+}
+
+/**
+ * Acknowledges jobs, provided that the `earlier` acks stand. A later ack may rely on those of the jobs in `followed`.
+ * Returns what `ackAfter` does, or undefined if there are neither.
+ */
+export async function ackBatchAfter(
+  evaluate: Evaluate,
+  deliveries: Delivery[],
+  earlier: EarlierAck[],
+  followed: Delivery[],
+): Promise<string | undefined> {
+  const values = (["leaseId", "partitionId", "offset"] as const).map((name) => deliveries.map((delivery) => delivery[name]).join());
+  if (earlier.length + followed.length === 0) return evaluate(ACK_BATCH, values).then(() => undefined);
+  const conditions = earlier.flatMap(({ delivery, transaction }) => (transaction ? [[transaction, markOf(delivery)]] : []));
+  return required(await evaluate(ACK_BATCH_AFTER, [...values, followed.map(markOf).join(""), JSON.stringify(conditions)]));
+}
+
+function markOf({ partitionId, offset }: Delivery): string {
+  return `<${partitionId} ${offset}>`;
+}
+
+function required(outcome: string | undefined): string {
   if (outcome === undefined) throw new TypeError("connection must return the rows of a query");
   return outcome;
 }

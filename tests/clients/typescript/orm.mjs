@@ -39,6 +39,16 @@ export function ormScenarios(name, transact, pools) {
     assert.deepEqual([committed, s.warned(/job a[12] of/)], [["a1", "a2", "a3", "a4"], 0]);
   });
 
+  scenario(`${name}: ackBatch completes a batch, also in parts`, async (s) => {
+    await s.push("a1", "a2", "b1");
+    const handler = (jobs) => transact(async (connection) => {
+      for (const part of [["b1"], ["a1"], ["a2"]]) await s.regent.ackBatch(jobs.filter((job) => part.includes(job.id)), connection);
+    });
+    await s.workBatch(handler, { untilEmpty: true });
+    await s.settle();
+    assert.deepEqual(s.warnings, []);
+  });
+
   scenario(`${name}: pools are refused`, async (s) => {
     for (const connection of pools) await assert.rejects(s.queue.push(1, { connection }), /is a pool/);
   });

@@ -54,6 +54,7 @@ async fn a_role_pushes_or_acknowledges_as_it_was_granted() {
         "SELECT queen.ack('x')",
         "SELECT queen.ack('x', 'a')",
         "SELECT queen.ack_offset('x', 'p', 0)",
+        "SELECT queen.ack_offsets('{}', '{}', '{}')",
         "SELECT * FROM queen.staged_messages",
         "SELECT queen.push_with_options('q', NULL, '{1}', NULL, '{}')",
         "SELECT queen.move_cursor(1, 1, 1, 0, true, false, NULL)",
@@ -193,5 +194,6 @@ async fn the_grant_for_acks_covers_those_by_offset() {
     let mut role = Role::new(&db).await;
     run(&db, &format!("CALL queen.grant_ack('{}')", role.name)).await;
     assert_eq!(role.refused("SELECT queen.ack_offset('x', 'p', 0)").await.as_deref(), Some("QL001"));
+    assert_eq!(role.refused("SELECT queen.ack_offsets('{}', '{}', '{}')").await, None);
     role.goes(&db).await;
 }

@@ -80,8 +80,9 @@ class BaseJob(Generic[T]):
         self._own_ack = how
 
     def _refuse_ack(self) -> NoReturn:
-        error = TransactionError(f"job {self.id} cannot be acknowledged: {self._given_up or OUT_OF_TURN}", "ack_rejected")
-        self.fail(error)
+        reason = self._given_up or (OUT_OF_TURN if self.error is None or isinstance(self.error, TransactionError) else "it has failed")
+        error = TransactionError(f"job {self.id} cannot be acknowledged: {reason}", "ack_rejected")
+        self.fail(error if self.error is None else self.error)
         raise error
 
     def _sql_ack(self) -> _sql.Statement:

@@ -19,6 +19,19 @@ ACK_AFTER = f"""CASE
         set_config('regent_client.acks', concat(replace(current_setting('regent_client.acks', true), m->>4, ''), m->>5), true)])[1]
     WHEN CAST(m->>3 AS xid8) <> pg_current_xact_id() AND pg_xact_status(CAST(m->>3 AS xid8)) <> 'aborted' THEN '{UNDECIDED}'
 END"""
+ACK_BATCH = """CAST(queen.ack_offsets(string_to_array(CAST(%s AS text), ','), string_to_array(CAST(%s AS text), ','),
+    CAST(string_to_array(CAST(%s AS text), ',') AS bigint[])) AS text)"""
+# Like ACK_AFTER for a batch, which can follow an earlier ack in each of its partitions.
+ACK_BATCH_AFTER = f"""(SELECT CASE
+    WHEN bool_or(earlier = pg_current_xact_id() OR pg_xact_status(earlier) = 'aborted') THEN ''
+    WHEN count(earlier) > 0 THEN '{UNDECIDED}'
+    ELSE (ARRAY[
+        CAST(pg_current_xact_id() AS text),
+        {ACK_BATCH},
+        set_config('regent_client.acks', concat(current_setting('regent_client.acks', true), CAST(%s AS text)), true)])[1]
+END
+FROM (SELECT CAST(m->>0 AS xid8), m->>1 FROM jsonb_array_elements(CAST(CAST(%s AS text) AS jsonb)) m) given (earlier, earlier_mark)
+WHERE (strpos(current_setting('regent_client.acks', true), earlier_mark) > 0 OR pg_xact_status(earlier) = 'committed') IS NOT TRUE)"""
 
 
 class Statement(NamedTuple):
@@ -71,5 +84,21 @@ def ack_after(delivery: Json, previous: Json | None, transaction: str | None, is
 
     The result is the id of the current transaction, empty if that ack has rolled back, or `UNDECIDED` while its transaction is open.
     """
-    marks = [f"<{one['partitionId']} {one['offset']}>" if one else "" for one in (previous, None if is_last else delivery)]
+    marks = [_mark(one) if one else "" for one in (previous, None if is_last else delivery)]
     return _for_each(ACK_AFTER, [[delivery["leaseId"], delivery["partitionId"], delivery["offset"], transaction, *marks]], True)
+
+
+def ack_batch(deliveries: list[Json], earlier: list[tuple[Json, str | None]], followed: list[Json]) -> Statement:
+    """Acknowledges jobs, provided that the `earlier` acks stand, each of which comes with its transaction.
+
+    A later ack may rely on those of the jobs in `followed`. Unless there are neither, the result is that of `ack_after`.
+    """
+    values = [",".join([str(one[name]) for one in deliveries]) for name in ("leaseId", "partitionId", "offset")]
+    if not (earlier or followed):
+        return Statement(ACK_BATCH, values)
+    conditions = [[transaction, _mark(one)] for one, transaction in earlier if transaction]
+    return Statement(ACK_BATCH_AFTER, [*values, "".join(map(_mark, followed)), encode(conditions)], True)
+
+
+def _mark(delivery: Json) -> str:
+    return f"<{delivery['partitionId']} {delivery['offset']}>"

@@ -121,9 +121,7 @@ BEGIN
     BEGIN
         RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
     EXCEPTION WHEN serialization_failure THEN
-        RAISE EXCEPTION 'use READ COMMITTED or a longer lease (leaseSeconds) if this repeats, because in % a renewal of the lease '
-            'during the transaction makes its ack fail: %', upper(current_setting('transaction_isolation')), SQLERRM
-            USING ERRCODE = 'serialization_failure', HINT = 'Regent''s workers renew a lease after a third of its time.';
+        PERFORM queen.refuse_isolation(SQLERRM);
     END;
 END $$;
 REVOKE ALL ON FUNCTION queen.ack_offset FROM PUBLIC;

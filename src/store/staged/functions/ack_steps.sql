@@ -130,6 +130,7 @@ END $$;
 REVOKE ALL ON FUNCTION queen.ack_message FROM PUBLIC;
 
 -- Updates a cursor that the transaction has locked, and records the ack in staged_acks. lease_acquired_at records when a retry delay began.
+-- queen.complete_cursors makes the same change to many cursors.
 --
 -- Every call leaves a row version that cannot be pruned before the transaction ends. Reading the index backwards finds the newest version
 -- first, where an equality lookup would visit all of them.
@@ -219,6 +220,16 @@ BEGIN
                     ELSE 'Roll back and pop again. At this isolation level, the transaction must begin after the pop.' END;
 END $$;
 REVOKE ALL ON FUNCTION queen.refuse_lease FROM PUBLIC;
+
+-- Raises a serialization failure again, with its likely cause and the remedy.
+CREATE OR REPLACE FUNCTION queen.refuse_isolation(error text) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE EXCEPTION 'use READ COMMITTED or a longer lease (leaseSeconds) if this repeats, because in % a renewal of the lease '
+        'during the transaction makes its ack fail: %', upper(current_setting('transaction_isolation')), error
+        USING ERRCODE = 'serialization_failure', HINT = 'Regent''s workers renew a lease after a third of its time.';
+END $$;
+REVOKE ALL ON FUNCTION queen.refuse_isolation FROM PUBLIC;
 
 -- Trigger: deletes the rows of settled_partitions that belong to deleted leases. It runs as its owner, because the caller's role
 -- may lack privileges on the tables that it writes.

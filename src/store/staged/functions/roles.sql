@@ -25,7 +25,7 @@ BEGIN
     CALL queen.grant_push(role, tenant);
     EXECUTE format('GRANT EXECUTE ON FUNCTION queen.ack(text), queen.ack(uuid), queen.ack(text, text, text, text, text), '
         'queen.ack(text, text, text, text, bigint, text), queen.ack(text, text, text, bigint, text), '
-        'queen.ack(text, text, text, boolean, bigint, text, text), queen.ack_offset TO %s', role);
+        'queen.ack(text, text, text, boolean, bigint, text, text), queen.ack_offset, queen.ack_offsets TO %s', role);
 END $$;
 REVOKE ALL ON PROCEDURE queen.grant_ack FROM PUBLIC;
 
