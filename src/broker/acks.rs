@@ -4,7 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
+
 use crate::broker::ack::pacing::{Pacing, Progress};
+use crate::broker::ack::statements::PER_CALLER_MAX;
 use crate::broker::ack::statements::requests::PartitionsOf;
 use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
@@ -18,7 +21,8 @@ use crate::broker::transaction::{Bundle, Committed, Refusal};
 use crate::broker::unordered::Unordered;
 use crate::ids::{LeaseId, LeaseScope, TenantId};
 use crate::store::Store;
-use crate::store::ack::extensions::{Extended, Extension};
+pub use crate::store::ack::extensions::Extended;
+use crate::store::ack::extensions::Extension;
 use crate::store::pop::leases::LEASE_SECONDS_MAX;
 
 /// How long a lease extension keeps retrying while its cursor is locked. It polls instead of blocking a connection,
@@ -127,6 +131,20 @@ impl Acks {
     /// Handles `POST /api/v1/lease/:leaseId/extend`. `lease` is unvalidated client input; a malformed id extends
     /// nothing.
     pub async fn extend_lease(&self, tenant: TenantId, lease: &str, seconds: i64) -> BrokerResult<Extended> {
+        self.extend(tenant, lease, seconds, LOCKED_TIMEOUT).await
+    }
+
+    /// Extends several leases in shared statements. It waits for no locked lease, which would delay the others.
+    pub async fn extend_leases(&self, tenant: TenantId, leases: &[&str], seconds: i64) -> BrokerResult<Vec<Extended>> {
+        let mut results = Vec::with_capacity(leases.len());
+        for leases in leases.chunks(PER_CALLER_MAX) {
+            let extensions = leases.iter().map(|lease| self.extend(tenant, lease, seconds, Duration::ZERO));
+            results.extend(try_join_all(extensions).await?);
+        }
+        Ok(results)
+    }
+
+    async fn extend(&self, tenant: TenantId, lease: &str, seconds: i64, lock_wait: Duration) -> BrokerResult<Extended> {
         let Some(lease) = LeaseId::parse(lease) else { return Ok(Extended::default()) };
         if self.owners.is_multi_tenant() && !self.owns_lease(tenant, lease).await? {
             return Ok(Extended::default());
@@ -136,7 +154,7 @@ impl Acks {
         let extended = loop {
             let extended =
                 self.pipeline.statements().extensions.call(Extension { lease, seconds: Some(seconds) }).await?;
-            if !extended.is_locked || begun.elapsed() >= LOCKED_TIMEOUT {
+            if !extended.is_locked || begun.elapsed() >= lock_wait {
                 break extended;
             }
             tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;

@@ -5,9 +5,10 @@ use axum::extract::Path;
 use axum::response::IntoResponse;
 use serde_json::{Value, json};
 
-use super::error::ApiResult;
+use super::error::{ApiError, ApiResult};
 use super::json::{timestamp, whole};
 use super::state::AppState;
+use crate::broker::acks::Extended;
 use crate::broker::limits::Charge;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
@@ -23,6 +24,7 @@ pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWr
     .returns(EXTEND_RESPONSE)];
 
 const SECONDS_DEFAULT: i64 = 60;
+const OTHER_LEASES_MAX: usize = 1000;
 
 /// Extends a lease on all partitions where it has not expired. A missing or invalid `seconds` means 60.
 pub async fn extend(state: AppState, caller: Caller, Path(lease): Path<String>, body: CommandBody) -> ApiResult {
@@ -32,15 +34,40 @@ pub async fn extend(state: AppState, caller: Caller, Path(lease): Path<String>, 
         number => whole(number),
     };
     let seconds = seconds.unwrap_or(SECONDS_DEFAULT);
-    let extension = state.broker()?.acks().extend_lease(caller.tenant, &lease, seconds).await?;
+    let acks = state.broker()?.acks();
+    let Some(others) = other_leases(&body["otherLeaseIds"])? else {
+        let extension = acks.extend_lease(caller.tenant, &lease, seconds).await?;
+        return Ok(Json(describe(&lease, &extension)).into_response());
+    };
+    let leases = [vec![lease.as_str()], others].concat();
+    let extensions = acks.extend_leases(caller.tenant, &leases, seconds).await?;
+    let ids_of = |matches: fn(&Extended) -> bool| -> Value {
+        leases.iter().zip(&extensions).filter(|(_, extension)| matches(extension)).map(|(id, _)| *id).collect()
+    };
+    let mut response = describe(&lease, extensions.first().unwrap_or(&Extended::default()));
+    response["ended"] = ids_of(|extension| extension.renewed == 0 && !extension.is_locked);
+    response["locked"] = ids_of(|extension| extension.is_locked);
+    Ok(Json(response).into_response())
+}
+
+fn other_leases(given: &Value) -> ApiResult<Option<Vec<&str>>> {
+    if given.is_null() {
+        return Ok(None);
+    }
+    let ids = given.as_array().filter(|ids| ids.len() <= OTHER_LEASES_MAX);
+    ids.and_then(|ids| ids.iter().map(Value::as_str).collect::<Option<Vec<_>>>()).map(Some).ok_or_else(|| {
+        ApiError::BadRequest(format!("otherLeaseIds must be an array of at most {OTHER_LEASES_MAX} lease ids"))
+    })
+}
+
+fn describe(lease: &str, extension: &Extended) -> Value {
     let expires_at = extension.expires_at.map(timestamp);
-    Ok(Json(json!({
+    json!({
         "leaseId": lease,
         "success": extension.renewed > 0,
         "renewed": extension.renewed,
         "newExpiresAt": expires_at,
         "expiresAt": expires_at,
         "lease_expires_at": expires_at,
-    }))
-    .into_response())
+    })
 }
