@@ -26,6 +26,8 @@ interface SendOptions extends Expectation {
   signal?: AbortSignal;
   /** If false, the request is repeated only if it is known to have changed nothing. */
   idempotent?: boolean;
+  /** Sees the response's body as it arrives. Each piece restarts the attempt's timeout. */
+  onData?: (chunk: Uint8Array) => void;
 }
 
 interface Broker {
@@ -76,8 +78,8 @@ export class Http {
     return this === other || isDeepStrictEqual(route(this), route(other));
   }
 
-  /** Returns the parsed response, or undefined if it has no body. */
-  async send<R>(method: string, path: string, body?: string, options: SendOptions = {}): Promise<R> {
+  /** Returns the parsed response, or undefined if it has no body. A function as `target` gives each attempt its path. */
+  async send<R>(method: string, target: string | (() => string), body?: string, options: SendOptions = {}): Promise<R> {
     const { totalMs = this.timeoutMs, idempotent = true, attemptMs = idempotent ? totalMs / 2 : totalMs } = options;
     const { purpose = "other", signal } = options;
     const deadline = clock.now() + totalMs;
@@ -85,9 +87,10 @@ export class Http {
     for (let failures = 0; ; failures++) {
       const index = this.#current[purpose];
       const broker = this.#brokers[index] as Broker;
+      const path = typeof target === "string" ? target : target();
       const request = `${method} ${broker.url}${path.replace(/\?.*/, "")}`;
       try {
-        const reply = await withTimeout(attemptMs, signal, (attempt) => this.#attempt(request, broker, method, path, body, attempt));
+        const reply = await withTimeout(attemptMs, options, (attempt) => this.#attempt(request, broker, method, path, body, attempt));
         const response = readResponse(request, reply, options);
         this.#hasSucceeded = true;
         return response as R;
@@ -181,7 +184,7 @@ function brokerAt(url: URL, options: TransportOptions): Broker {
 }
 
 /** It passes an `Attempt` instead of the result of `AbortSignal.any`, because a signal for each request costs much more. */
-async function withTimeout<R>(timeoutMs: number, signal: AbortSignal | undefined, run: (attempt: Attempt) => Promise<R>): Promise<R> {
+async function withTimeout<R>(timeoutMs: number, { signal, onData }: SendOptions, run: (attempt: Attempt) => Promise<R>): Promise<R> {
   signal?.throwIfAborted();
   const attempt: Attempt = {};
   const abort = () => {
@@ -189,6 +192,13 @@ async function withTimeout<R>(timeoutMs: number, signal: AbortSignal | undefined
     attempt.onAbort?.(attempt.abortedBy);
   };
   const timer = setTimeout(abort, timeoutMs);
+  if (onData) {
+    attempt.onData = (chunk) => {
+      if (attempt.abortedBy) return;
+      timer.refresh();
+      onData(chunk);
+    };
+  }
   signal?.addEventListener("abort", abort);
   try {
     return await run(attempt);

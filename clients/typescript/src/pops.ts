@@ -3,6 +3,8 @@ import type { WorkerContext } from "./context.js";
 import type { Finding } from "./drain.js";
 import { RegentError, RequestError } from "./errors.js";
 import { Lease, type Delivery, type Lane } from "./lease.js";
+import { Link } from "./link.js";
+import type { Renewals } from "./renewals.js";
 import { field } from "./responses.js";
 
 export const POLL_MS = 20_000;
@@ -21,6 +23,7 @@ interface Popped {
   conflation?: boolean;
   /** A broker that omits it has granted the lease that the pop asked for. */
   leaseSeconds?: number;
+  truncated?: boolean;
   unfinished?: "none" | "waiting" | "arriving";
   /** In a pop by namespace, each message has its own. A broker that omits it is too old. */
   retryLimit?: number;
@@ -33,6 +36,8 @@ interface Popped {
 export interface Pop {
   lease: Lease;
   deliveries: Delivery[];
+  /** The response had no room for further jobs of an ordered partition, which no pop can get until these are done. */
+  isTruncated: boolean;
 }
 
 /** Pops for a worker, and stops it if the broker or the group cannot do what it asks. */
@@ -41,6 +46,7 @@ export class Pops {
   finding: Finding = "pending";
   readonly #path: string;
   readonly #waitMs: number;
+  readonly #link: Link;
   readonly #loggedQueues = new Set<string>();
   /** The highest priority that had jobs at the latest pop by namespace. */
   #topPriority = 0;
@@ -49,9 +55,13 @@ export class Pops {
   /** Since when every pop has reported jobs that are on their way. */
   #arrivingSince = Infinity;
 
-  constructor(private readonly worker: WorkerContext) {
+  constructor(
+    private readonly worker: WorkerContext,
+    renewals: Renewals,
+  ) {
     const { source, group, start, leaseSeconds, prefersLeaseTime, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
     this.#waitMs = untilEmpty ? SHORT_POLL_MS : POLL_MS;
+    this.#link = new Link(leaseSeconds, (lease) => renewals.add(lease));
     const query = [
       `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start ?? "all&guardStart=true"}`,
       `conflation=${Boolean(newestOnly)}&strictConflation=true`,
@@ -63,11 +73,20 @@ export class Pops {
   }
 
   async next(batch: number, held: Iterable<Lane>, signal: AbortSignal): Promise<Pop | undefined> {
+    try {
+      return await this.#pop(batch, held, signal);
+    } finally {
+      this.#link.end();
+    }
+  }
+
+  async #pop(batch: number, held: Iterable<Lane>, signal: AbortSignal): Promise<Pop | undefined> {
     const { http, settings } = this.worker;
     const totalMs = settings.untilEmpty ? http.timeoutMs : Infinity;
-    const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: this.#waitMs + RESPONSE_MS, signal } as const;
+    const { onData } = this.#link;
+    const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: this.#waitMs + RESPONSE_MS, signal, onData } as const;
     const share = settings.source.kind === "namespace" ? `&lowPriorityBatch=${this.#lowPriorityBatch(held)}` : "";
-    const path = `${this.#path}&batch=${batch}&partitions=${batch}${share}`;
+    const path = () => this.#path + this.#link.begin(batch) + share;
     const popped = await http.send<Popped | undefined>("GET", path, undefined, options);
     if (popped) this.#checkConflation(popped);
     this.finding = this.#findingOf(popped);
@@ -82,11 +101,12 @@ export class Pops {
       }
     }
     const lease = new Lease(popped.leaseId, popped.ordered, (popped.leaseSeconds ?? settings.leaseSeconds) * 1000);
+    this.#link.complete(lease, popped.messages.length);
     lease.priority = popped.priority ?? 0;
     lease.acksMayWait = popped.acksMayWait === true;
     this.#topPriority = popped.higherPriority ?? lease.priority;
     if (popped.higherPriority !== undefined) this.#takenAhead = lease;
-    return { lease, deliveries: popped.messages };
+    return { lease, deliveries: popped.messages, isTruncated: popped.truncated === true };
   }
 
   /** Only the broker's word counts as empty. It gives none during pop maintenance, or if it is older than this client. */

@@ -89,6 +89,8 @@ pub struct WorkerRules {
     pub guards_start: bool,
     /// Whether an empty response says if the group has unfinished messages.
     pub reports_unfinished: bool,
+    /// The approximate maximum size of the response (`maxBytes`), which a slow link must be able to carry.
+    pub bytes_max: Option<usize>,
 }
 
 impl PopRequest {

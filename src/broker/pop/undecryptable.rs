@@ -23,10 +23,11 @@ impl Deliverer {
         spans: Vec<ClaimedSpan>,
         segments: Vec<Vec<OpenSegment>>,
         bytes: usize,
-        group: &str,
+        request: &PopRequest,
     ) -> BrokerResult<Vec<Delivered>> {
         let encrypted_bytes = if spans.iter().any(|span| span.queue.options.encryption_enabled) { bytes } else { 0 };
-        let deliver = || delivery::deliver(spans, segments, group, self.reads.bytes_max(), Some(&self.encryption));
+        let (bytes_max, asked) = (self.reads.bytes_max(), request.worker.bytes_max);
+        let deliver = || delivery::deliver(spans, segments, &request.group, bytes_max, asked, Some(&self.encryption));
         let delivered = long_work::on_bytes(encrypted_bytes, deliver)?;
         for Delivered { span, .. } in delivered.iter().filter(|part| part.is_before_undecryptable) {
             self.encryption.report_missing_key(span.queue.qualified_name());

@@ -105,7 +105,7 @@ impl Deliverer {
         let mut deliverable = Deliverable::new();
         let (mut delivered, held, bytes) = loop {
             let Segments { by_span, held, bytes } = self.read(&mut spans).await?;
-            let mut delivered = self.extract(spans, by_span, bytes, &request.group)?;
+            let mut delivered = self.extract(spans, by_span, bytes, request)?;
             if !delivered.iter().all(is_whole) && std::mem::take(&mut may_hide) {
                 drop(held);
                 let leased = delivered.into_iter().map(|part| part.span).collect();

@@ -13,6 +13,11 @@ pub(super) const POP_OPTIONS: &[Parameter] = &[
         Kind::Integer,
         "Maximum number of partitions to lease; default 1, and 0 or less means no limit. Ignored if the path names a partition",
     ),
+    Parameter::new(
+        "maxBytes",
+        Kind::Integer,
+        "Approximate maximum size of the response. The first message is returned even if it is larger; default no limit",
+    ),
     Parameter::new("autoAck", Kind::Boolean, "Acknowledge messages before responding; default false"),
     Parameter::new("wait", Kind::Boolean, "Long-poll until a message is available or `timeout` passes; default false"),
     Parameter::new("timeout", Kind::Integer, "Long-poll timeout in milliseconds; default 30000"),

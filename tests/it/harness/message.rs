@@ -28,7 +28,6 @@ pub struct Message {
     pub offset: Option<i64>,
     pub attempt: Option<i64>,
     pub failures: Option<i64>,
-    pub suspect: Option<bool>,
     pub skipped: Option<i64>,
     /// Present with `details=true`, after the first attempt.
     pub suspect: Option<bool>,

@@ -37,6 +37,8 @@ class Request(NamedTuple):
     headers: dict[str, str]
     body: bytes | None
     seconds: float
+    on_data: Callable[[bytes], None] | None = None
+    """Sees the response's body as it arrives. With it, `seconds` limits only the wait for each piece."""
 
     def __repr__(self) -> str:
         route = f" through the proxy {self.broker.proxy.url} (see NO_PROXY)" if self.broker.proxy else ""
@@ -117,7 +119,7 @@ class Api:
     def send(
         self,
         method: str,
-        path: str,
+        target: str | Callable[[], str],
         body: str | None,
         read: Callable[[Response], Any],
         purpose: Purpose = "other",
@@ -125,10 +127,12 @@ class Api:
         total: float = 0,
         attempt: float = 0,
         idempotent: bool = True,
+        on_data: Callable[[bytes], None] | None = None,
     ) -> Steps[Any]:
         """Returns what `read` makes of the response. Retries for `total` seconds, with `attempt` seconds for each try.
 
-        A request that is not idempotent is repeated only if it is known to have changed nothing.
+        A request that is not idempotent is repeated only if it is known to have changed nothing. A function as `target` gives each
+        attempt its path.
         """
         total = total or self.timeout
         attempt = min(attempt or (total / 2 if idempotent else total), ATTEMPT_MAX)
@@ -137,8 +141,9 @@ class Api:
         while True:
             index, delay = self._current[purpose], backoff * random.uniform(0.5, 1)
             broker = destination(self._brokers[index])
+            path = target if isinstance(target, str) else target()
             try:
-                request = Request(broker, method, path, self._headers_for(broker), body.encode() if body else None, attempt)
+                request = Request(broker, method, path, self._headers_for(broker), body.encode() if body else None, attempt, on_data)
                 result = _interpret(request, (yield request), read, purpose)
                 self._has_succeeded = True
                 return result

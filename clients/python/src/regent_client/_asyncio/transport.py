@@ -3,7 +3,7 @@ import io
 import socket
 import ssl
 import threading
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
 
 import aiohttp
@@ -37,18 +37,19 @@ class Transport:
 
     async def _send(self, request: Request) -> Response | Exception:
         session, broker = await self._session(), request.broker
+        seconds, on_data = request.seconds, request.on_data
         try:
             async with session.request(
                 request.method,
                 broker.url + request.path,
                 data=io.BytesIO(request.body) if request.body else None,
                 headers=request.headers,
-                timeout=aiohttp.ClientTimeout(request.seconds),
+                timeout=aiohttp.ClientTimeout(connect=seconds, sock_read=seconds) if on_data else aiohttp.ClientTimeout(seconds),
                 allow_redirects=False,
                 proxy=broker.proxy.url if broker.proxy else None,
                 proxy_headers=broker.proxy_headers or None,
             ) as response:
-                text = await response.text("utf-8", "replace")
+                text = await (_read(response, on_data) if on_data else response.text("utf-8", "replace"))
                 return Response(response.status, response.content_type, response.headers.get("Retry-After", ""), text)
         except aiohttp.InvalidURL as error:
             raise ValueError(f"url is invalid: {error}") from error
@@ -67,6 +68,14 @@ class Transport:
         self._sessions[loop] = session, (closer := _close_with_loop(session))
         await anext(closer)
         return session
+
+
+async def _read(response: aiohttp.ClientResponse, on_data: Callable[[bytes], None]) -> str:
+    chunks = []
+    while chunk := await response.content.readany():
+        chunks.append(chunk)
+        on_data(chunk)
+    return b"".join(chunks).decode(errors="replace")
 
 
 async def _close_with_loop(session: aiohttp.ClientSession) -> AsyncGenerator[None, None]:

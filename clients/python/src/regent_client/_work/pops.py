@@ -8,6 +8,7 @@ from .._errors import RegentError, RequestError
 from .._json import Json, decode_pop
 from .._log import log
 from .lease import Lane, Lease
+from .link import Link
 from .options import Plan
 
 POLL_SECONDS = 20
@@ -25,6 +26,7 @@ class Pops:
 
     def __init__(self, api: Api, plan: Plan) -> None:
         self._api, self._plan = api, plan
+        self.link = Link(plan.lease_seconds)
         self.seconds = DRAIN_POLL_SECONDS if plan.until_empty else POLL_SECONDS
         query = {
             "consumerGroup": plan.group,
@@ -52,12 +54,15 @@ class Pops:
 
     def send(self, batch: int, held: Iterable[Lane], now: float) -> Steps[Any]:
         self._sent_at = now
-        path = f"{self._path}&batch={batch}&partitions={batch}"
-        if self._plan.source.kind == "namespace":
-            path += f"&lowPriorityBatch={self._low_priority_batch(held, now)}"
+        share = f"&lowPriorityBatch={self._low_priority_batch(held, now)}" if self._plan.source.kind == "namespace" else ""
+
+        def path() -> str:
+            return self._path + self.link.begin(batch) + share
+
         # A test or a cron container must not hang in an outage.
         total = self._api.timeout if self._plan.until_empty else math.inf
-        return self._api.send("GET", path, None, _read, "work", total=total, attempt=self.seconds + min(total / 2, 10))
+        attempt = self.seconds + min(total / 2, 10)
+        return self._api.send("GET", path, None, _read, "work", total=total, attempt=attempt, on_data=self.link.on_data)
 
     def note_priority(self, lease: Lease, popped: Json) -> None:
         lease.priority = popped.get("priority", 0)

@@ -1,0 +1,44 @@
+"""The size of pops and the sharing of renewals, with supplied times and responses."""
+
+import json
+import unittest
+from unittest import mock
+
+from regent_client._api import Api
+from regent_client._work.lease import Lease
+from regent_client._work.link import Link
+from regent_client._work.renewals import Renewals
+
+
+def download(link, messages, bytes_per_second):
+    """Downloads a response with messages of 100 KB, and returns the limits of the next pop."""
+    link.begin(100)
+    with mock.patch("regent_client._work.link.monotonic", side_effect=[0, 100_000 * messages / bytes_per_second]):
+        link.on_data(bytes(100_000 * messages - 1))
+        link.on_data(bytes(1))
+    link.complete(Lease("lease", True, 30, 0), messages)
+    return link.begin(100)
+
+
+class SlowBatches(unittest.TestCase):
+    def test_a_pop_asks_for_what_the_link_carries_in_five_seconds(self):
+        link = Link(30)
+        self.assertEqual(download(link, 20, 250_000), "&batch=25&partitions=25&maxBytes=1250000")
+        self.assertEqual(download(link, 1, 1000), "&batch=1&partitions=1&maxBytes=16384")
+        self.assertEqual(download(link, 1, 1e9), "&batch=100&partitions=100&maxBytes=800000")
+        self.assertEqual(download(link, 8, 1e9), "&batch=100&partitions=100&maxBytes=6400000")
+        self.assertEqual(download(link, 1, 1e9), "&batch=100&partitions=100&maxBytes=6400000")
+
+    def test_leases_that_a_shared_renewal_leaves_open_are_renewed_singly(self):
+        for result, outcomes, singly in (
+            ({"success": True}, {}, ["a", "b", "c"]),
+            ({"success": False, "locked": ["a"], "ended": ["b"]}, {"b": False, "c": True}, ["a"]),
+        ):
+            renewed = mock.Mock()
+            renewals = Renewals(Api("http://127.0.0.1:1"), 60, renewed)
+            renewals.renew([Lease(name, True, 30, 0) for name in "abc"], 11)
+            [shared] = renewals.exchanges()
+            self.assertEqual(json.loads(next(shared.steps).body), {"seconds": 30, "otherLeaseIds": ["b", "c"]})
+            shared.done(result, 12)
+            self.assertEqual({call.args[0].id: call.args[1] for call in renewed.mock_calls}, outcomes)
+            self.assertEqual([next(exchange.steps).path.split("/")[4] for exchange in renewals.exchanges()], singly)

@@ -1,0 +1,90 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import http from "node:http";
+import { buffer } from "node:stream/consumers";
+import { describe } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { admin, onBothKinds, scenario } from "./scenario.mjs";
+
+const WAIT_MS = 600_000;
+const namedLeases = (s) => s.seen("lease").flatMap(({ path, body }) => [path.split("/")[4], ...(body.otherLeaseIds ?? [])]);
+
+/** Connects through a proxy, and lets `carry` write the body of the first pop that has jobs. */
+async function slowLink(s, carry, options) {
+  const upstream = await s.proxy();
+  let isFirst = true;
+  const server = http.createServer((request, response) => {
+    const forwarded = http.request(upstream + request.url, { method: request.method, headers: request.headers }, async (reply) => {
+      const body = await buffer(reply);
+      response.writeHead(reply.statusCode, reply.headers);
+      if (!isFirst || !body.includes('"messages":[{')) return response.end(body);
+      isFirst = false;
+      await carry(body, response);
+    });
+    request.pipe(forwarded.on("error", () => response.destroy()));
+    response.on("close", () => forwarded.destroy());
+  });
+  await once(server.listen(0, "127.0.0.1").unref(), "listening");
+  s.connect({ url: `http://127.0.0.1:${server.address().port}`, ...options });
+}
+
+describe("a slow link", { concurrency: true }, () => {
+  for (const [transport, options] of Object.entries({ "node:http": {}, fetch: { fetch } })) {
+    scenario(`a download outlasts its lease and the timeout of its pop (${transport})`, async (s) => {
+      const attempts = [];
+      await s.queue.declare({ leaseTime: 6 });
+      await s.queue.push("x".repeat(10_000));
+      await slowLink(s, async (body, response) => {
+        let sent = 0;
+        for (; s.seen("lease").length < 6 && !response.destroyed; await sleep(200)) response.write(body.subarray(sent, (sent += sent < 600 ? 150 : 1)));
+        response.end(body.subarray(sent));
+      }, options);
+      await s.workBatch((jobs) => attempts.push(jobs[0].attempt), { leaseSeconds: undefined, untilEmpty: true });
+      await s.settle();
+      assert.deepEqual([attempts, s.warnings], [[1], []]);
+    });
+  }
+
+  scenario("after a download has broken off, its lease expires, and the next pop is smaller", async (s) => {
+    await s.queue.push("x".repeat(200_000));
+    await slowLink(s, (body, response) => response.write(body.subarray(0, 100_000), () => response.socket.end()));
+    s.workBatch(() => {}, { leaseSeconds: 3 });
+    await s.settle();
+    assert.deepEqual(s.seen("pop").slice(0, 2).map(({ path }) => /maxBytes=(\d+)/.exec(path)[1]), ["2097152", "50000"]);
+  });
+
+  scenario("only the first batch on a fast link is cut, and it does not wait for jobs that cannot join it", async (s) => {
+    const sizes = [];
+    for (let count = 0; count < 50; count++) await admin.queue(s.name).push("x".repeat(100_000));
+    s.workBatch((jobs) => sizes.push(jobs.length), { size: 30, waitMs: WAIT_MS });
+    await s.settle();
+    assert.deepEqual(sizes, [20, 30]);
+  });
+});
+
+describe("a batch that waits", { concurrency: true }, () => {
+  /** Fills a batch with one pop for each job, and completes it after their leases would have expired. */
+  async function collect(s, count) {
+    const batches = [];
+    s.workBatch((jobs) => batches.push(jobs.map((job) => job.attempt)), { size: count + 1, waitMs: WAIT_MS, leaseSeconds: 6 });
+    for (let index = 0; index <= count; index++) {
+      await s.until(() => s.seen("pop").filter((pop) => pop.status === 200).length >= index);
+      if (index === count) await s.until(() => namedLeases(s).filter((id) => id === namedLeases(s)[0]).length > 2 * (s.isOld ? 3 : 2));
+      await admin.queue(s.name).push(index, { partition: index });
+    }
+    await s.settle();
+    assert.deepEqual([batches, s.warnings], [[Array(count + 1).fill(1)], []]);
+  }
+
+  onBothKinds("its leases share their renewals", async (s) => {
+    await s.proxy();
+    await collect(s, 30);
+    assert.ok(3 * s.seen("lease").length < namedLeases(s).length, `${s.seen("lease").length} requests`);
+  });
+
+  scenario("they are renewed singly if the broker ignores the other leases", async (s) => {
+    s.isOld = true;
+    await s.proxy(({ body }) => body?.otherLeaseIds && [200, '{"success": true}', "application/json"]);
+    await collect(s, 5);
+  });
+});
