@@ -288,8 +288,16 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
             is_conflation_strict: query.boolean("strictConflation")?.unwrap_or(false),
             guards_start: query.boolean("guardStart")?.unwrap_or(false),
             reports_unfinished: query.boolean("reportUnfinished")?.unwrap_or(false),
+            bytes_max: bytes_max(query)?,
         },
     })
+}
+
+fn bytes_max(query: &Query) -> ApiResult<Option<usize>> {
+    match query.integer("maxBytes")? {
+        Some(given @ ..1) => Err(ApiError::BadRequest(format!("maxBytes must be 1 or more, got {given}"))),
+        given => Ok(given.and_then(|bytes| usize::try_from(bytes).ok())),
+    }
 }
 
 fn low_priority_batch(query: &Query) -> ApiResult<Option<i64>> {
@@ -333,6 +341,10 @@ pub fn render(
     out.extend_from_slice(b"\",\"leaseId\":\"");
     out.extend_from_slice(lease.as_bytes());
     json::string_after(&mut out, b"\",\"consumerGroup\":", &request.group);
+    // Like the lease's id, its length precedes the messages, so that a client can renew it during a slow download.
+    if let Some(first) = first.filter(|_| request.worker.prefers_lease_time && !request.auto_ack) {
+        json::integer_after(&mut out, b",\"leaseSeconds\":", request.lease_seconds_on(&first.span.queue.options));
+    }
     out.extend_from_slice(b",\"messages\":[");
     let (mut tail, mut is_first) = (Vec::with_capacity(256), true);
     for part in delivered {
@@ -360,8 +372,8 @@ pub fn render(
             out.extend_from_slice(b",\"acksMayWait\":true");
         }
     }
-    if let Some(first) = first.filter(|_| request.worker.prefers_lease_time && !request.auto_ack) {
-        json::integer_after(&mut out, b",\"leaseSeconds\":", request.lease_seconds_on(&first.span.queue.options));
+    if request.worker.bytes_max.is_some() && delivered.last().is_some_and(Delivered::is_truncated) {
+        out.extend_from_slice(b",\"truncated\":true");
     }
     if policy.conflation {
         out.extend_from_slice(b",\"conflation\":true");

@@ -60,6 +60,8 @@ pub struct Delivered {
     pub skipped: Option<Offset>,
     /// Whether the delivery ends because this broker cannot decrypt the next message.
     pub is_before_undecryptable: bool,
+    /// Whether the delivery ends because the response has no room for the next message.
+    is_before_size_limit: bool,
     /// Whether the group uses conflation, and its one message is a replay. Such a message may be superseded.
     pub is_conflated_replay: bool,
     /// Set for a redelivery to a pop with `details=true`.
@@ -75,6 +77,11 @@ impl Delivered {
     /// range.
     pub fn shrunk(&self) -> Option<Option<Offset>> {
         (self.end != Some(self.span.claimed.last)).then_some(self.end)
+    }
+
+    /// Whether the size limit has left out messages that no other pop can get until the lease ends.
+    pub fn is_truncated(&self) -> bool {
+        self.is_before_size_limit && !self.span.claimed.lease_id.is_unordered()
     }
 
     /// Takes the messages out of the delivery, because the group must skip those from `offset` on.
@@ -110,15 +117,19 @@ pub fn spans(claims: &[ClaimedSpan]) -> SmallVec<Span, 1> {
 /// Extracts the leased messages from their segments, up to `bytes_max` in total. Omits the messages that are
 /// hidden from the group. A range that starts with such a message delivers nothing (`skipping.rs`).
 ///
+/// The pop's own limit, `asked_bytes_max`, also covers the JSON around each message.
+///
 /// With `encryption`, a partition's messages end before the first that it cannot decrypt.
 pub fn deliver(
     claims: Vec<ClaimedSpan>,
     segments: Vec<Vec<OpenSegment>>,
     group: &str,
     bytes_max: usize,
+    asked_bytes_max: Option<usize>,
     encryption: Option<&Encryption>,
 ) -> BrokerResult<Vec<Delivered>> {
-    let mut bytes_left = Some(bytes_max);
+    let mut bytes_left = Some(bytes_max.min(asked_bytes_max.unwrap_or(usize::MAX)));
+    let json_bytes = if asked_bytes_max.is_some() { MESSAGE_BYTES } else { 0 };
     let mut first = true;
     // On an unordered queue, a partition can have several ranges, and those of a FIFO group must stay in order.
     let mut stopped: Vec<PartitionId> = Vec::new();
@@ -134,16 +145,17 @@ pub fn deliver(
                 bytes: 0,
                 skipped: None,
                 is_before_undecryptable: false,
+                is_before_size_limit: false,
                 is_conflated_replay: false,
                 setbacks: None,
                 follow_ups: Vec::new(),
                 acks_may_wait: false,
             };
-            let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
+            let overhead = json_bytes + escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
                 if bytes_left.is_none()
                     || stopped.contains(&segment.partition)
-                    || !read_run(&mut delivered, segment, group, encryption, names, &mut bytes_left, &mut first)?
+                    || !read_run(&mut delivered, segment, group, encryption, overhead, &mut bytes_left, &mut first)?
                 {
                     break;
                 }
@@ -160,7 +172,7 @@ fn read_run(
     segment: OpenSegment,
     group: &str,
     encryption: Option<&Encryption>,
-    names: usize,
+    overhead: usize,
     bytes_left: &mut Option<usize>,
     first: &mut bool,
 ) -> BrokerResult<bool> {
@@ -197,13 +209,13 @@ fn read_run(
         let left = bytes_left.unwrap_or(0);
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
         let bytes = frame.payload.len() + frame.headers.map_or(0, str::len) + texts.map(escaped_len).sum::<usize>();
-        if bytes + names > left && !*first {
-            cut = true;
+        if bytes + overhead > left && !*first {
+            (cut, delivered.is_before_size_limit) = (true, true);
             *bytes_left = None;
             break;
         }
         *first = false;
-        *bytes_left = Some(left.saturating_sub(bytes + names));
+        *bytes_left = Some(left.saturating_sub(bytes + overhead));
         delivered.hashes.push(frame.transaction_hash());
         if frame.headers.is_some_and(headers::waits_for_earlier) {
             delivered.follow_ups.push((offset, 0));

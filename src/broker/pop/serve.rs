@@ -38,7 +38,7 @@ impl Deliverer {
         }
         claims.drop_superseded();
         let Segments { by_span, held, bytes } = self.read(&mut claims.spans).await?;
-        let mut delivered = self.extract(std::mem::take(&mut claims.spans), by_span, bytes, &request.group)?;
+        let mut delivered = self.extract(std::mem::take(&mut claims.spans), by_span, bytes, request)?;
         let lacks_key = delivered.iter().any(|part| part.is_before_undecryptable);
         let may_skip = delivered.iter().any(|part| part.skipped.is_some() || part.is_conflated_replay);
         if may_skip && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {

@@ -152,6 +152,11 @@ const MESSAGE_BATCH: Schema = component(
         optional("acksMayWait", TRUE, "With `details`: present if nothing is known to wait for these messages' acks"),
         optional("leaseSeconds", INTEGER, "With `preferLeaseTime`: the length of the lease"),
         optional(
+            "truncated",
+            BOOLEAN,
+            "With `maxBytes`, on an ordered queue: the last partition has further messages that did not fit",
+        ),
+        optional(
             "unfinished",
             TEXT,
             "With `reportUnfinished`, if there are no messages: `none`, `waiting` or `arriving`",
@@ -277,7 +282,10 @@ pub const ACK_RESPONSES: &[ResponseSpec] =
 pub const EXTEND_REQUEST: Schema = component(
     "ExtendLeaseRequest",
     "The new length of a lease.",
-    &[optional("seconds", INTEGER, "Seconds from now until the lease expires; default 60, at least 1")],
+    &[
+        optional("seconds", INTEGER, "Seconds from now until the lease expires; default 60, at least 1"),
+        optional("otherLeaseIds", array(&TEXT), "Up to 1000 further leases to extend by the same time"),
+    ],
 );
 
 pub const EXTEND_RESPONSE: Schema = component(
@@ -290,5 +298,7 @@ pub const EXTEND_RESPONSE: Schema = component(
         required("newExpiresAt", nullable(&TIME), "Earliest expiry among the lease's partitions"),
         required("expiresAt", nullable(&TIME), "Same as `newExpiresAt`"),
         required("lease_expires_at", nullable(&TIME), "Same as `newExpiresAt`"),
+        optional("ended", array(&TEXT), "With `otherLeaseIds`: those of all named leases that had already ended"),
+        optional("locked", array(&TEXT), "With `otherLeaseIds`: the leases to extend singly, because they were locked"),
     ],
 );

@@ -2,9 +2,11 @@
 
 mod ack_hints;
 mod attempts;
+mod batch_acks;
 mod exact_acks;
 mod fallbacks;
 mod offsets;
+mod slow_batches;
 
 use serde_json::{Value, json};
 
