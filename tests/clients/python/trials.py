@@ -6,6 +6,7 @@ import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
+import batch_acks
 import batches
 import connections
 import features
@@ -14,6 +15,7 @@ import options
 import process
 import safety
 import sharing
+import slow_batches
 import worker_defaults
 from bench import Bench
 
@@ -29,7 +31,8 @@ def passes(trial, blocking, ordered):
 
 
 def main(only, in_server=False):
-    modules = (safety, features, batches, network, options, worker_defaults, *(() if in_server else (process, connections, sharing)))
+    modules = [safety, features, batches, batch_acks, slow_batches, network, options, worker_defaults]
+    modules += () if in_server else (process, connections, sharing)
     runs = [
         (trial, blocking, ordered)
         for module in modules

@@ -5,6 +5,7 @@ from types import UnionType
 from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
 from .. import _sql
+from .._batch_ack import ack_batch_async
 from .._client import BaseQueue, BaseRegent, BaseSource, ClientOptions, ScheduleOptions
 from .._clock import monotonic
 from .._codec import Dump, Parse
@@ -74,6 +75,10 @@ class AsyncRegent(BaseRegent):
     def namespace(self, name: str, payload: Any = None, *, parse: Parse[Any] | None = None) -> "AsyncNamespace[Any]":
         """The queues of a namespace, such as `mail.urgent` and `mail.bulk` for `mail`. Its workers serve the highest `priority` first."""
         return AsyncNamespace(self, name, payload, parse)
+
+    async def ack_batch(self, jobs: Iterable[AsyncJob[Any]], connection: object) -> None:
+        """Completes jobs of a batch in your SQL transaction, with one statement. Call it last, and commit before the handler returns."""
+        await ack_batch_async(jobs, connection, self._receipts, self._transport.run)
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
         """Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429."""

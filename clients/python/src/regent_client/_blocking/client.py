@@ -6,6 +6,7 @@ from types import UnionType
 from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
 from .. import _sql
+from .._batch_ack import ack_batch
 from .._client import BaseQueue, BaseRegent, BaseSource, ClientOptions, ScheduleOptions
 from .._clock import monotonic
 from .._codec import Dump, Parse
@@ -76,6 +77,10 @@ class Regent(BaseRegent):
     def namespace(self, name: str, payload: Any = None, *, parse: Parse[Any] | None = None) -> "Namespace[Any]":
         """The queues of a namespace, such as `mail.urgent` and `mail.bulk` for `mail`. Its workers serve the highest `priority` first."""
         return Namespace(self, name, payload, parse)
+
+    def ack_batch(self, jobs: Iterable[Job[Any]], connection: object) -> None:
+        """Completes jobs of a batch in your SQL transaction, with one statement. Call it last, and commit before the handler returns."""
+        ack_batch(jobs, connection, self._receipts, self._transport.run)
 
     def request(self, method: str, path: str, body: object = None) -> Any:
         """Calls any route, such as `/api/v1/dlq?queue=mail`. Methods other than GET are retried only after a 429."""

@@ -6,6 +6,7 @@ import ssl
 import threading
 import weakref
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 
 from .._address import Broker
@@ -17,6 +18,7 @@ from .._message import T
 # A firewall may forget an idle connection without closing it.
 IDLE_SECONDS = 15
 IDLE_MAX = 32
+CHUNK_BYTES = 256 << 10
 Pools = dict[tuple[int, Broker], deque[tuple[http.client.HTTPConnection, float]]]
 
 
@@ -112,8 +114,18 @@ def _exchange(connection: http.client.HTTPConnection, request: Request) -> Respo
     with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
         connection.request(request.method, target, request.body, {name: value.encode() for name, value in request.headers.items()})
     with connection.getresponse() as response:
-        text = response.read().decode(errors="replace")
+        text = (_read(response, request.on_data) if request.on_data else response.read()).decode(errors="replace")
         return Response(response.status, response.headers.get_content_type(), response.headers.get("Retry-After", ""), text)
+
+
+def _read(response: http.client.HTTPResponse, on_data: Callable[[bytes], None]) -> bytes:
+    chunks = []
+    while chunk := response.read1(CHUNK_BYTES):
+        chunks.append(chunk)
+        on_data(chunk)
+    if response.length:
+        raise http.client.IncompleteRead(b"", response.length)
+    return b"".join(chunks)
 
 
 def _take_idle(pool: deque[tuple[http.client.HTTPConnection, float]]) -> http.client.HTTPConnection | None:

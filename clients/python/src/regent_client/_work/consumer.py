@@ -3,10 +3,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .._api import Api, read_object
+from .._api import Api
 from .._errors import Cancelled, DeadLetter, RegentError, RetryLater, ungroup
 from .._job import BaseJob
-from .._json import Json, encode
+from .._json import Json
 from .._log import log
 from .acks import Acks
 from .backlog import Backlog
@@ -18,6 +18,7 @@ from .outcome import INTERRUPTED, NOT_COMMITTED, NOT_STARTED, describe, nack_for
 from .pace import BATCH_MAX, Pace
 from .pops import Finding, Pops
 from .postponements import Postponements
+from .renewals import Renewals
 from .run import Run, WrongForm, level
 from .suspects import WAITS_ITS_TURN, Suspects
 
@@ -42,7 +43,7 @@ class Consumer:
     """The state of the work on one source. A runner sends its `exchanges`, and calls the handler between `take` and `finish`."""
 
     def __init__(self, api: Api, plan: Plan, make_job: Callable[[str, Json], BaseJob[Any]], now: float) -> None:
-        self.plan, self._api, self._make_job = plan, api, make_job
+        self.plan, self._make_job = plan, make_job
         self.failure: BaseException | None = None
         # When the latest pop began, if it found nothing.
         self.empty_at = -math.inf
@@ -60,7 +61,9 @@ class Consumer:
         self._timed_out: set[Run] = set()
         self._abandoned: set[Run] = set()
         self._pop: Exchange | None = None
-        self._renewals: list[Exchange] = []
+        self._renewals = Renewals(api, plan.wait, self._renewed)
+        # The latest response had no room for further jobs of an ordered partition, which no pop can get until these are done.
+        self._is_truncated = False
         self._popped_at = self._pop_after = self._ticked_at = self._decayed_at = now
         # For how long the process has not run this worker since the latest pop began.
         self._stalled = 0.0
@@ -83,7 +86,7 @@ class Consumer:
         self._tick_if_due(now)
         if self._is_stopping:
             self._wind_down(now)
-        wanted, self._renewals = self._renewals, []
+        wanted = self._renewals.exchanges()
         wanted += self._postponements.exchanges()
         wanted += filter(None, (self._acks.exchange(now), self._locked_acks.exchange(now)))
         batch = 0 if self._pop or self._is_stopping or now < self._pop_after else self._demand()
@@ -111,7 +114,7 @@ class Consumer:
         plan, backlog = self.plan, self._backlog
         if not (backlog.ready or backlog.halves):
             return 0
-        wait = 0 if plan.until_empty and self.empty_at > -math.inf else plan.wait
+        wait = 0 if self._is_truncated or (plan.until_empty and self.empty_at > -math.inf) else plan.wait
         if self._is_stopping or now < max(backlog.due_at(plan.size, wait), self._pause.until, self._suspects.start_at):
             return 0
         if backlog.halves:
@@ -186,6 +189,7 @@ class Consumer:
     def _popped(self, batch: int, popped: Json | Exception, now: float) -> None:
         self._pop = None
         if isinstance(popped, Exception):
+            self._pops.link.end()
             if not isinstance(popped, Cancelled):
                 self._fail(popped, now)
             return
@@ -201,6 +205,8 @@ class Consumer:
             lease = Lease(popped["leaseId"], popped.get("ordered", False), seconds, now, self._stalled)
             # The next pop by namespace waits for the acks, and so does the end of a worker with `until_empty`.
             lease.acks_may_wait = popped.get("acksMayWait", False) and self.plan.source.kind == "queue" and not self.plan.until_empty
+            self._pops.link.complete(lease, len(deliveries))
+            self._is_truncated = "truncated" in popped
             self._pops.note_priority(lease, popped)
             self._accept(lease, deliveries, now)
         elif now - self._popped_at < self._pops.seconds / 2:
@@ -341,23 +347,19 @@ class Consumer:
             self._release(lane, now)
 
     def _watch_leases(self, now: float) -> None:
+        if self._pop and (arriving := self._pops.link.lease):
+            self._leases.add(arriving)
         self._leases = {lease for lease in self._leases if lease.users and now < lease.expires_at}
         self._holds_jobs = any([lease.holds_jobs(now) for lease in self._leases])
-        for lease in self._leases:
-            if lease.is_due(now):
-                while lease.unchecked:
-                    self._report(*lease.unchecked.pop(), None, False, now)
-                lease.renewing = True
-                path, body = f"/api/v1/lease/{lease.id}/extend", encode({"seconds": lease.seconds})
-                steps = self._api.send("POST", path, body, read_object("success"), "work", total=lease.expires_at - now)
-                self._renewals.append(Exchange(steps, partial(self._renewed, lease, now)))
+        due = self._renewals.due(self._leases, now)
+        for lease in due:
+            while lease.unchecked:
+                self._report(*lease.unchecked.pop(), None, False, now)
+        self._renewals.renew(due, now)
 
-    def _renewed(self, lease: Lease, sent_at: float, result: Json | Exception, _now: float) -> None:
-        if isinstance(result, Exception):
-            # The request was retried for as long as the lease lasts.
-            return
+    def _renewed(self, lease: Lease, is_alive: bool, sent_at: float) -> None:
         lease.renewing = False
-        if result["success"] and lease in self._leases:
+        if is_alive and lease in self._leases:
             lease.renewed(sent_at)
         else:
             lease.end()
@@ -396,6 +398,7 @@ class Consumer:
             self._acks.postpone(now + TICK_SECONDS / 2)
         if self._pop and now > self._popped_at + POP_GRACE_SECONDS:
             self._pop.cancel()
+            self._pops.link.end()
             self._pop = None
         if not (self._pop or self._runs):
             self._acks_deadline = min(self._acks_deadline, now + LAST_ACKS_SECONDS)

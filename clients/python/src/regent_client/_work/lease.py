@@ -52,6 +52,10 @@ class Lease:
         self._late_since = min(self._late_since, now)
         return now < self._late_since + HOLD_SECONDS
 
+    def began(self, at: float) -> None:
+        """The lease is older than its response, which took time to arrive."""
+        self._confirmed_at, self.expires_at = min(self._confirmed_at, at), at + self.seconds
+
     def renewed(self, sent_at: float) -> None:
         self._confirmed_at, self.expires_at, self._late_since = sent_at, sent_at + self.seconds, math.inf
 
