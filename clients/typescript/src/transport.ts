@@ -13,7 +13,7 @@ interface Agent {
 type Fetch = (
   url: string,
   init: Request & { signal: AbortSignal; redirect: "manual"; cache: "no-store" },
-) => Promise<{ status: number; headers: { get(name: string): string | null }; text(): Promise<string> }>;
+) => Promise<{ status: number; headers: { get(name: string): string | null }; body?: unknown; text(): Promise<string> }>;
 
 export interface TransportOptions {
   /** The certificate authorities to trust instead of the public ones, in PEM format. */
@@ -35,6 +35,8 @@ interface Request {
 export interface Attempt {
   abortedBy?: Error;
   onAbort?: (reason: Error) => void;
+  /** The transport calls it with each piece of the response's body. */
+  onData?: (chunk: Uint8Array) => void;
 }
 
 /** It throws if the request cannot be made with these settings, and rejects if the network has failed. */
@@ -65,10 +67,12 @@ export function transportFor({ protocol, hostname, port }: URL, { ca, agent: giv
 }
 
 function fetchTransport(fetch: Fetch): Transport {
-  async function exchange(url: string, request: Request, signal: AbortSignal): Promise<Reply> {
+  async function exchange(url: string, request: Request, signal: AbortSignal, { onData }: Attempt): Promise<Reply> {
     const response = await fetch(url, { ...request, signal, redirect: "manual", cache: "no-store" });
-    const { status, headers } = response;
-    return { status, contentType: headers.get("content-type"), retryAfter: headers.get("retry-after"), text: await response.text() };
+    const { status, headers, body } = response;
+    // A mock may have no stream.
+    const text = await (onData && isStream(body) ? readStream(body, onData) : response.text());
+    return { status, contentType: headers.get("content-type"), retryAfter: headers.get("retry-after"), text };
   }
 
   return (url, request, attempt) => {
@@ -84,9 +88,22 @@ function fetchTransport(fetch: Fetch): Transport {
         reject(reason);
         controller.abort(reason);
       };
-      exchange(url, request, controller.signal).then(resolve, reject);
+      exchange(url, request, controller.signal, attempt).then(resolve, reject);
     });
   };
+}
+
+function isStream(body: unknown): body is AsyncIterable<Uint8Array> {
+  return typeof body === "object" && body !== null && Symbol.asyncIterator in body;
+}
+
+async function readStream(body: AsyncIterable<Uint8Array>, onData: (chunk: Uint8Array) => void): Promise<string> {
+  const parts: Uint8Array[] = [];
+  for await (const part of body) {
+    parts.push(part);
+    onData(part);
+  }
+  return Buffer.concat(parts).toString();
 }
 
 type NodeModule = Pick<typeof http, "request" | "globalAgent" | "Agent">;
@@ -122,6 +139,7 @@ function nodeTransport(module: NodeModule, options: https.RequestOptions): Trans
         const { statusCode: status = 0, headers: { "content-type": contentType, "retry-after": retryAfter } } = response;
         const parts: Buffer[] = [];
         response.on("data", (part: Buffer) => parts.push(part)).on("error", reject);
+        if (attempt.onData) response.on("data", attempt.onData);
         response.on("end", () => {
           resolve({ status, contentType, retryAfter, text: Buffer.concat(parts).toString() });
           // A server that has refused a large body may never read the rest, and the socket would keep the process alive.

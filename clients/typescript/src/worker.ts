@@ -132,7 +132,7 @@ export class Worker implements WorkerContext {
   }
 
   async #poll(): Promise<boolean> {
-    const pops = new Pops(this);
+    const pops = new Pops(this, this.#renewals);
     for (;;) {
       await this.#until(() => this.stopping || this.#demand() > 0);
       // Jobs that finish in the same turn of the event loop share a pop.
@@ -169,13 +169,13 @@ export class Worker implements WorkerContext {
     await this.#until(() => this.stopping || this.drain?.isIdle === true, clock.now() + POLL_PAUSE_MS);
   }
 
-  #accept({ lease, deliveries }: Pop): void {
+  #accept({ lease, deliveries, isTruncated }: Pop): void {
     const lanes = lease.split(deliveries);
     this.#measureStall(lease.receivedAt);
     // The response may have lain unread while the lease expired. Its jobs then start only after a renewal has succeeded.
     if (this.#stallMs > lease.durationMs / 2) lease.renewAt = -Infinity;
     this.#renewals.add(lease);
-    this.#backlog.flush = false;
+    this.#backlog.flush = isTruncated;
     this.#pace.ordered = lease.ordered;
     const isAdmitted = this.#suspects.admit(lease, deliveries);
     for (const lane of lanes) {
