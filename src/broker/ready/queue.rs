@@ -55,9 +55,11 @@ impl ReadyQueue {
         is_new
     }
 
+    /// The partition takes over the age of the one that it displaces, so that [`Self::longest_wait`] does not restart.
     pub(super) fn move_last_to_front(&mut self) {
-        if let Some(last) = self.order.pop_back() {
-            self.order.push_front(last);
+        if let Some((partition, since)) = self.order.pop_back() {
+            let since = self.order.front().map_or(since, |(_, oldest)| *oldest);
+            self.order.push_front((partition, since));
         }
     }
 

@@ -30,6 +30,11 @@ impl ReadyIndex {
 }
 
 impl ReadyGroup {
+    /// Whether the first scan has ended, and no partition is waiting for a pop.
+    pub fn is_drained(&self) -> bool {
+        self.is_scanned() && !self.state().has_ready()
+    }
+
     /// Whether a pop that may take several partitions will probably be filled by the first.
     pub fn is_one_partition_enough(&self) -> bool {
         self.state().filled_by_one >= FILLED_BY_ONE_MIN
@@ -68,6 +73,9 @@ impl Taken<'_> {
 
     /// Offers the partitions without a reported result to the next pop, ahead of all others.
     pub fn put_first(&mut self) {
+        if self.partitions.is_empty() {
+            return;
+        }
         let mut state = self.group.state();
         self.partitions.drain(..).rev().for_each(|partition| state.put_first(partition));
     }
