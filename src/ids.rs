@@ -166,6 +166,11 @@ impl LeaseId {
         high & LEASE_MANY != 0 && low & LEASE_KIND_MASK == 0
     }
 
+    /// Whether the lease has a row in `queen.leases`, which lists its partitions.
+    pub fn is_listed(self) -> bool {
+        self.0.as_u64_pair().0 & LEASE_MANY != 0 && !self.is_unordered() && !self.is_auto_ack()
+    }
+
     /// Whether the broker chose the size of the batch, so that an ack of a part renews the lease.
     pub fn is_paced(self) -> bool {
         self.0.as_u64_pair().0 & LEASE_PACED != 0

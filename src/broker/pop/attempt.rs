@@ -83,12 +83,12 @@ impl PopPath {
             queue = self.wait_for_batch(call, queue, &group, sizes, row.conflation).await?;
         }
 
-        let (claims, lease_id) = match handed.and_then(|lease| lease.into_claims(&queue, &row)) {
-            Some(claims) => (claims, None),
+        let claims = match handed.and_then(|lease| lease.into_claims(&queue, &row)) {
+            Some(claims) => claims,
             None => self.lease(call, &queue, &group, sizes, row.conflation).await?,
         };
         let gone = claims.gone;
-        Ok(match (self.deliverer.serve(request, claims, lease_id).await?, gone) {
+        Ok(match (self.deliverer.serve(request, claims).await?, gone) {
             (Served::Messages(delivery), _) => {
                 let chosen = if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
                 Attempt::Served(Popped { delivery: Some(delivery), policy, chosen, unfinished: None })
@@ -176,7 +176,7 @@ impl PopPath {
         Ok(Box::pin(self.queues.find_by_id(queue.id)).await?.unwrap_or(queue))
     }
 
-    /// Leases messages up to `sizes`. If the pop may take several partitions, this also returns their shared lease id.
+    /// Leases messages up to `sizes`.
     async fn lease(
         &self,
         call: &PopCall,
@@ -184,7 +184,7 @@ impl PopPath {
         group: &Arc<ReadyGroup>,
         sizes: Sizes,
         conflating: bool,
-    ) -> BrokerResult<(Claims, Option<LeaseId>)> {
+    ) -> BrokerResult<Claims> {
         let request = &call.request;
         let mut budget = Budget { messages: sizes.batch, partitions: sizes.width(conflating) };
         let is_paced = self.leaser.is_paced(request, conflating);
@@ -199,7 +199,7 @@ impl PopPath {
             let source = Source { request, queue, group };
             Box::pin(self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut claims)).await?;
         }
-        Ok((claims, claimer.shared_lease_id))
+        Ok(claims)
     }
 
     /// Describes the lease that a push may take for this pop while it waits. A pop of a named partition gets none.

@@ -93,7 +93,7 @@ impl PopPath {
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);
         }
-        let served = Box::pin(self.deliverer.serve(request, claims, lease_id)).await?;
+        let served = Box::pin(self.deliverer.serve(request, claims)).await?;
         // If a group was deleted from one queue, it may have been deleted from many. Drop the cached entries of all
         // groups that were found missing, so that the pop is retried only once.
         let retry = (!gone.is_empty()).then(|| self.forget_groups(request, &gone));

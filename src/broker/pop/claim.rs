@@ -74,16 +74,20 @@ pub struct Claims {
     pub(super) is_before_suspect: bool,
     /// The tokens of `maxMessagesPerSecond` that the pop has spent.
     pub(super) spent: Vec<Spent>,
+    /// Whether a lease was dropped after its claim had listed the partition in `queen.leases`.
+    pub(super) is_list_outdated: bool,
 }
 
 impl Claims {
     /// Keeps only the latest lease on each partition. A pop can lease a partition twice if the first lease expires, or
     /// is lost in a database crash, while the pop is still leasing others.
     pub fn drop_superseded(&mut self) {
-        if self.spans.len() > 1 {
-            let mut later = HashSet::with_capacity(self.spans.len());
+        let count = self.spans.len();
+        if count > 1 {
+            let mut later = HashSet::with_capacity(count);
             self.spans.reverse();
             self.spans.retain(|span| later.insert(span.claimed.partition));
+            self.is_list_outdated |= later.len() < count;
             self.spans.reverse();
         }
     }
@@ -129,7 +133,7 @@ impl Claimer<'_> {
         // Some candidate partitions turn out to be empty. The first round tries as many as the pop needs, and each
         // further round tries twice as many.
         let mut spread = 1;
-        // Spare candidates are costly: they rule out the guarded claim, and are locked and hidden from other pops.
+        // Spare candidates are costly: the statement reads them, and they are hidden from other pops meanwhile.
         let is_wide = budget.partitions.min(budget.messages) > 1 && claims.spans.is_empty();
         let mut tries_one = is_wide && group.is_one_partition_enough();
         while !budget.is_spent() && !claims.deadline.has_passed() {
@@ -144,7 +148,10 @@ impl Claimer<'_> {
                 return Ok(());
             }
             let (candidates, started) = (taken.partitions().to_vec(), Instant::now());
-            let (outcomes, leases) = self.claim(queue, group.id, &candidates, *budget, claims).await?;
+            // A lease of one partition is cheaper to take, renew and acknowledge. No other partition can join it.
+            let is_lone = candidates.len() == 1 && claims.spans.is_empty() && !self.by_label && group.is_drained();
+            let claimer = Claimer { shared_lease_id: self.shared_lease_id.filter(|_| !is_lone), ..*self };
+            let (outcomes, leases) = claimer.claim(queue, group.id, &candidates, *budget, claims).await?;
             claims.leases.add(leases);
             let mut has_suspect = false;
             for (partition, outcome) in outcomes {
@@ -167,13 +174,14 @@ impl Claimer<'_> {
                     _ => {}
                 }
             }
-            if has_suspect {
-                // The partitions that were not leased keep their turn.
-                taken.put_first();
-            }
+            // The partitions that were not leased keep their turn.
+            taken.put_first();
             if has_suspect && let Some(last) = claims.spans.last() {
                 budget.messages = 0;
                 claims.is_before_suspect = !last.claimed.is_suspect && last.group != group.id;
+            }
+            if is_lone && !claims.spans.is_empty() {
+                return Ok(());
             }
             // Stop if the queue's options have changed. With stale options, the same partitions would be retried
             // forever. A named partition is tried once, because every arriving pop offers it again.
@@ -237,7 +245,7 @@ impl Claimer<'_> {
             candidates,
             takes_suspect: claims.spans.is_empty(),
             by_label: self.by_label,
-            fallback_deliveries_max: self.fallback_deliveries_max,
+            deliveries_max: queue.options.max_deliveries.max(self.fallback_deliveries_max),
             ..claim_for(queue, group, budget, self.lease_seconds, self.conflating)
         };
         self.fusion.claim(claim).await
@@ -277,7 +285,6 @@ pub(super) fn claim_for(queue: &Queue, group: GroupId, budget: Budget, lease_sec
         window_messages: WINDOW_MESSAGES,
         conflating,
         deliveries_max: queue.options.max_deliveries,
-        fallback_deliveries_max: 0,
         takes_suspect: true,
         by_label: false,
     }

@@ -1,9 +1,9 @@
 //! Decides when pops take their leases with a cheap compare-and-set (the *guarded* statement, `store/pop/guarded.rs`).
 //!
 //! The statement fails if the cursor is leased, delayed or locked, or if retention has deleted its next message. The
-//! pop then needs a second statement. This is common for a group's first pop of a partition, for empty partitions, and
-//! when brokers compete. After failures, the broker therefore tries the compare-and-set less often, with exponential
-//! backoff.
+//! pop then needs a second statement. This is common for a group's first pop of a partition, for redeliveries, and
+//! when brokers compete. While most attempts fail, the broker therefore tries the compare-and-set less often, with
+//! exponential backoff.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -31,8 +31,8 @@ impl GuardedClaims {
         GuardedClaims { is_on, skips: AtomicU32::new(0), backoff: AtomicU32::new(0) }
     }
 
-    /// Tries to take the leases with a compare-and-set. Returns one list of outcomes per request, which is empty if the
-    /// request got no lease. Returns `None` if the statement was not run or timed out on a lock.
+    /// Tries to take the leases with a compare-and-set. Returns the outcomes that it has found for each request.
+    /// Returns `None` if the statement was not run or timed out on a lock.
     pub(super) async fn claim(
         &self,
         store: &Store,
@@ -40,27 +40,27 @@ impl GuardedClaims {
         prefetch: Prefetch<'_>,
     ) -> StoreResult<Option<Vec<ClaimOutcomes>>> {
         let skip = |skips: u32| skips.checked_sub(1);
-        if !self.is_on
-            || !requests.iter().all(|request| request.is_plain())
-            || self.skips.try_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok()
-        {
+        if !self.is_on || self.skips.try_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok() {
             return Ok(None);
         }
-        let claimed = match store.claim_guarded(requests, prefetch).await {
+        match store.claim_guarded(requests, prefetch).await {
             // The idle connection had been closed, so nothing was sent.
-            Err(StoreError::Closed { .. }) => return Ok(None),
-            Err(error) if error.is_lock_timeout() => return Ok(None),
-            claimed => claimed?,
-        };
-        let applied = claimed.iter().flatten().count();
-        meter().guarded_claims.count(applied, requests.len());
+            Err(StoreError::Closed { .. }) => Ok(None),
+            Err(error) if error.is_lock_timeout() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Records how many partitions a compare-and-set has leased, and how many it has left to the general claim. It has
+    /// paid off unless it has left more, so a few redeliveries do not make all other pops expensive.
+    pub(super) fn record(&self, leased: usize, left: usize) {
+        meter().guarded_claims.count(leased, leased + left);
         let backoff = self.backoff.load(Ordering::Relaxed);
-        if applied == requests.len() {
+        if leased >= left {
             self.backoff.store(backoff / 2, Ordering::Relaxed);
         } else {
             self.skips.store(backoff, Ordering::Relaxed);
             self.backoff.store((2 * backoff + 1).min(BACKOFF_MAX), Ordering::Relaxed);
         }
-        Ok(Some(claimed.into_iter().map(Vec::from_iter).collect()))
     }
 }

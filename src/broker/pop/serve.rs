@@ -12,21 +12,15 @@ use super::{Deliverer, PopDelivery, PopRequest, undecryptable};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::reads::Segments;
-use crate::ids::{LeaseId, PartitionId};
 use crate::store::pop::leases::LeaseList;
 
 impl Deliverer {
     /// Reads the leased messages and builds the delivery. Returns [`Served::Nothing`] if nothing was leased, or if
     /// retention has deleted the messages since.
-    pub(super) async fn serve(
-        &self,
-        request: &PopRequest,
-        mut claims: Claims,
-        shared_lease_id: Option<LeaseId>,
-    ) -> BrokerResult<Served> {
+    pub(super) async fn serve(&self, request: &PopRequest, mut claims: Claims) -> BrokerResult<Served> {
         if !claims.spent.is_empty() {
             let spent = std::mem::take(&mut claims.spent);
-            let mut served = Box::pin(self.serve(request, claims, shared_lease_id)).await;
+            let mut served = Box::pin(self.serve(request, claims)).await;
             Box::pin(self.refund(spent, served.as_mut().ok())).await;
             return served;
         }
@@ -44,7 +38,7 @@ impl Deliverer {
         if may_skip && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {
             claims.spans = delivered.into_iter().map(|part| part.span).collect();
             drop(held);
-            return Box::pin(self.serve(request, claims, shared_lease_id)).await;
+            return Box::pin(self.serve(request, claims)).await;
         }
         let has_skipped = may_skip && delivered.iter().any(|part| part.skipped.is_some());
         // Reserve the response's memory before an `autoAck` commit, after which a failure would lose the messages.
@@ -68,15 +62,15 @@ impl Deliverer {
         if request.auto_ack {
             return Box::pin(self.acknowledge(delivered, claims.leases, held)).await;
         }
-        let lease = shared_lease_id.unwrap_or(first.span.claimed.lease_id);
+        let lease = first.span.claimed.lease_id;
         let seconds_of = |part: &Delivered| request.lease_seconds_on(&part.span.queue.options);
-        // A push has listed every partition that it handed over, and `queen.ack` insists on all that are listed.
-        if shared_lease_id.is_some() || delivered.len() < leased {
-            let partitions: Vec<PartitionId> = delivered.iter().map(|d| d.span.claimed.partition).collect();
+        // The claims have listed every partition that they leased, and `queen.ack` insists on all that are listed.
+        if lease.is_listed() && (claims.is_list_outdated || delivered.len() < leased) {
+            let partitions = delivered.iter().map(|part| part.span.claimed.partition).collect();
             // Queues can have different lease durations. Use the longest, so that the lease can be extended while any
             // of its partitions is still leased.
             let seconds = delivered.iter().map(seconds_of).max().unwrap_or_default();
-            self.lease_lists.record(LeaseList { lease, partitions, seconds }).await?;
+            Box::pin(self.store.record_leases(&[LeaseList { lease, partitions, seconds }])).await?;
         }
         self.add_setbacks(request, &mut delivered).await?;
         let group: Arc<str> = request.group.as_str().into();

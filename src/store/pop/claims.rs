@@ -1,27 +1,30 @@
-//! The statement that leases messages for many pops together, which is called a claim (`sql/claim.sql`).
+//! What a pop asks to lease, and the general claim, which serves any such request (`sql/claim.sql`).
 //!
-//! The statement has four variants, so that a pop pays only for the options that it uses. PostgreSQL initializes even
-//! unused branches of a plan on each execution, and each extra result column costs about 2%.
-//!
-//! - `delayed` adds `delayedProcessing` and `windowBuffer`.
-//! - `counted` adds `maxDeliveries`, by counting the leases that expired without an ack. Other queues use it only
-//!   for some redeliveries (`redeliveries.rs`).
+//! The rules of ordered queues are in `functions/claim.sql`. The cheaper statements in `guarded.rs` and `first_claims.rs`
+//! serve only cursors to which none of those rules applies. Each statement spends a pop's limits in the order of its
+//! candidates, and adds the partitions that it leases to the lease's row in `queen.leases`, if the lease has one.
 
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
-use crate::store::database::pool::Pool;
-use crate::store::error::{StoreError, StoreResult, Timed};
+use crate::store::error::{During, StoreError, StoreResult, Timed, corrupt};
 use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
-use crate::store::statement::{Parameters, PositionalRow, compact, positional_row, variant};
+use crate::store::statement::{Parameters, positional_row, sql_file};
 
-/// An upper estimate of the bytes that one candidate adds to the parameters.
-const ROW_BYTES: usize = 160;
+/// Upper estimates of the bytes that one pop and one candidate add to the parameters.
+const POP_BYTES: usize = 128;
+const CANDIDATE_BYTES: usize = 32;
+/// How long a pop waits before it retries a cursor that was locked. Another pop holds the lock for about this long.
+const LOCKED_RETRY: Duration = Duration::from_millis(20);
+
+static SQL: LazyLock<ClaimSql> = LazyLock::new(|| {
+    let range = "($1::bigint[])[ord], first, CASE WHEN committed IS NOT NULL THEN last END";
+    ClaimSql::new(sql_file!("claim"), " FROM locked", range)
+});
 
 /// A partition counts as stuck once the same message has been delivered this often. Deliveries that ended with a
 /// `failed` ack are not counted, because `retryLimit` covers them, and neither are those before a delay.
@@ -34,7 +37,8 @@ pub const WINDOW_MESSAGES: i64 = 100;
 #[derive(Clone, Debug)]
 pub struct Claim {
     pub group: GroupId,
-    /// The partitions to try, in order, each with the lease id to use if messages are found there.
+    /// The partitions to try, in order, each with the lease id to use if messages are found there. The ids are equal
+    /// if the pop may take several of them.
     pub candidates: Vec<(PartitionId, LeaseId)>,
     /// The maximum number of messages from all partitions together.
     pub messages_max: i64,
@@ -50,11 +54,8 @@ pub struct Claim {
     pub window_messages: i64,
     /// Whether the group wants only the newest message of each partition. The lease then covers the whole backlog.
     pub conflating: bool,
-    /// The queue option `maxDeliveries`. Zero or less disables it.
+    /// The queue option `maxDeliveries`, or the pop's own limit on a queue without one. Zero or less disables it.
     pub deliveries_max: i32,
-    /// The pop's own limit on a queue without one, or 0. It does not select the costlier statement, because claims
-    /// continue there anyway once a lease has expired.
-    pub fallback_deliveries_max: i32,
     /// Whether the pop has no messages yet, and can therefore deliver a suspect alone ([`Claimed::is_suspect`]).
     pub takes_suspect: bool,
     /// Whether the pop reads from all queues with a label. A crash of its consumer then affects all of them.
@@ -112,107 +113,65 @@ pub enum ClaimOutcome {
     SuspectBlocked,
     /// The group has no cursor in this partition yet.
     NoCursor,
-    /// The partition has messages, but the pop already got enough from other partitions.
+    /// The partition may have messages, but earlier candidates have filled the pop.
     LeftOver,
     /// The partition no longer exists.
     Gone,
 }
 
-/// The result for each partition that one pop tried to lease, in the order in which it listed them.
+/// The result for each partition that one pop tried to lease.
 pub type ClaimOutcomes = Vec<(PartitionId, ClaimOutcome)>;
 
-/// The variant of the claim statement for these options.
-pub(in crate::store) fn claim_sql(is_delayed: bool, is_counted: bool) -> &'static ClaimSql {
-    static VARIANTS: [OnceLock<ClaimSql>; 4] = [const { OnceLock::new() }; 4];
-    VARIANTS[usize::from(is_delayed) * 2 + usize::from(is_counted)].get_or_init(|| {
-        let variables = [("delayed", is_delayed), ("counted", is_counted)];
-        let sql = compact(&variant(include_str!("sql/claim.sql"), &variables));
-        ClaimSql::new(&sql, " FROM candidates", "($1::bigint[])[ord], first, last")
-    })
-}
-
 impl Store {
-    /// Leases messages for all requests in one statement, and returns the outcomes of each request. It skips locked
-    /// cursors, and fails if a cursor occurs twice.
+    /// Leases messages for all requests in one statement, and returns an outcome for each of their candidates. It skips
+    /// locked cursors, and fails if a cursor occurs twice.
     ///
     /// The commit is asynchronous, because a lease that is lost in a database crash only causes a redelivery.
     pub async fn claim(&self, requests: &[&Claim], prefetch: Prefetch<'_>) -> StoreResult<Vec<ClaimOutcomes>> {
-        let is_counted = requests.iter().any(|request| request.deliveries_max > 0);
-        let mut outcomes = self.run_claim(requests, is_counted, prefetch).await?;
-        if !is_counted && outcomes.iter().flatten().any(|(_, outcome)| matches!(outcome, ClaimOutcome::SuspectNext)) {
-            Box::pin(self.claim_redeliveries(requests, &mut outcomes)).await?;
-        }
-        Ok(outcomes)
-    }
-
-    pub(super) async fn run_claim(
-        &self,
-        requests: &[&Claim],
-        is_counted: bool,
-        prefetch: Prefetch<'_>,
-    ) -> StoreResult<Vec<ClaimOutcomes>> {
-        match run(&self.claims, requests, is_counted, prefetch).await {
-            // The pool does not test connections before use, so this one may have been closed while it was idle.
-            Err(StoreError::Closed { .. }) => run(&self.claims, requests, is_counted, prefetch).await,
-            claimed => claimed,
-        }
-    }
-}
-
-async fn run(
-    pool: &Pool,
-    requests: &[&Claim],
-    is_counted: bool,
-    prefetch: Prefetch<'_>,
-) -> StoreResult<Vec<ClaimOutcomes>> {
-    let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
-    reject_duplicate_cursors(each().map(|(r, _, (partition, _))| (*partition, r.group)).collect())?;
-    let is_delayed = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
-    let mut parameters = Parameters::with_capacity(ROW_BYTES * each().count());
-    parameters
-        .array(each().map(|(_, _, (partition, _))| partition.0))
-        .array(each().map(|(_, _, (_, lease_id))| lease_id.0))
-        .array(each().map(|(r, ..)| r.group.0))
-        .array(each().map(|(_, nth, _)| nth))
-        .array(each().map(|(r, ..)| r.messages_max))
-        .array(each().map(|(r, ..)| r.partitions_max))
-        .array(each().map(|(r, ..)| r.lease_seconds as f64))
-        .array(each().map(|(r, ..)| r.conflating));
-    if is_delayed {
-        parameters
-            .array(each().map(|(r, ..)| f64::from(r.delay_seconds)))
-            .array(each().map(|(r, ..)| f64::from(r.window_seconds)))
-            .array(each().map(|(r, ..)| r.window_messages));
-    }
-    if is_counted {
-        parameters
-            .array(each().map(|(r, ..)| r.deliveries_max.max(r.fallback_deliveries_max)))
-            .array(each().map(|(r, ..)| r.takes_suspect))
-            .array(each().map(|(r, ..)| r.by_label));
-    }
-    parameters.bind_prefetch(prefetch);
-    let read = |row: &PgRow| {
-        let expiries = if is_counted {
-            ExpiryColumns::decode_at(row, CandidateRow::COLUMNS.len())?
-        } else {
-            ExpiryColumns::default()
-        };
-        Ok((CandidateRow::decode_at(row, 0)?, expiries, Prefetched::of(row)?))
-    };
-    let sql = claim_sql(is_delayed, is_counted).text(prefetch);
-    let fetch = async { pool.checkout().await?.fetch_decoded(sql, parameters.finish()?, read).await };
-    let mut rows = fetch.timed("claiming").await?;
-    rows.sort_unstable_by_key(|(row, ..)| row.ord);
-    let mut rows = rows.into_iter();
-    let outcomes = |request: &Claim| {
-        let asked = request.candidates.iter().zip(rows.by_ref());
-        asked
-            .map(|(&(partition, lease_id), (row, expiry, segments))| {
-                (partition, row.outcome(expiry, segments, partition, lease_id))
+        let each = || requests.iter().flat_map(|r| r.candidates.iter().map(move |candidate| (r.group, candidate)));
+        reject_duplicate_cursors(each().map(|(group, (partition, _))| (*partition, group)).collect())?;
+        let ranges = || {
+            requests.iter().scan(0, |end, request| {
+                let start = *end + 1;
+                *end += request.candidates.len() as i32;
+                Some((start, *end))
             })
-            .collect()
-    };
-    Ok(requests.iter().copied().map(outcomes).collect())
+        };
+        let mut parameters = Parameters::with_capacity(POP_BYTES * requests.len() + CANDIDATE_BYTES * each().count());
+        parameters
+            .array(each().map(|(_, (partition, _))| partition.0))
+            .array(each().map(|(_, (_, lease_id))| lease_id.0))
+            .array(ranges().map(|(start, _)| start))
+            .array(ranges().map(|(_, end)| end))
+            .array(requests.iter().map(|r| r.group.0))
+            .array(requests.iter().map(|r| r.messages_max))
+            .array(requests.iter().map(|r| r.partitions_max))
+            .array(requests.iter().map(|r| r.conflating))
+            .array(requests.iter().map(|r| r.delay_seconds))
+            .array(requests.iter().map(|r| r.window_seconds))
+            .array(requests.iter().map(|r| r.window_messages))
+            .array(requests.iter().map(|r| r.deliveries_max))
+            .array(requests.iter().map(|r| r.takes_suspect))
+            .array(requests.iter().map(|r| r.by_label))
+            .array(requests.iter().map(|r| r.lease_seconds as f64))
+            .bind_prefetch(prefetch);
+        let mut connection = self.claims.checkout().await.during("claiming")?;
+        let mut rows: Vec<(CandidateRow, Prefetched)> =
+            parameters.fetch(SQL.text(prefetch), &mut connection).timed("claiming").await?;
+        rows.sort_unstable_by_key(|(row, _)| row.ord);
+        let (mut rows, mut ord) = (rows.into_iter().peekable(), 0);
+        let mut outcome = |&(partition, lease_id): &(PartitionId, LeaseId)| {
+            ord += 1;
+            match rows.next_if(|(row, _)| row.ord == ord) {
+                None => Ok((partition, ClaimOutcome::LeftOver)),
+                Some((row, segments)) => match row.outcome(partition, lease_id, segments) {
+                    Some(outcome) => Ok((partition, outcome)),
+                    None => Err(corrupt("log_consumers", "a claim returned an unknown kind of row")),
+                },
+            }
+        };
+        requests.iter().map(|request| request.candidates.iter().map(&mut outcome).collect()).collect()
+    }
 }
 
 /// Fails if a cursor occurs twice. One statement would otherwise lease it twice, because `SKIP LOCKED` does not skip
@@ -227,87 +186,55 @@ fn reject_duplicate_cursors(mut cursors: Vec<(PartitionId, GroupId)>) -> StoreRe
     Err(StoreError::Refused { sqlstate: "21000".to_owned(), source }.counted())
 }
 
-/// How long a pop waits before it retries a cursor that was locked. Another pop holds the lock for about this long.
-const LOCKED_RETRY: Duration = Duration::from_millis(20);
-
 positional_row! {
-    /// The result row of the lease statement for one partition that a pop asked for.
+    /// The result for one candidate. `functions/claim.sql` explains the kinds, and which columns each of them sets.
     struct CandidateRow {
         ord: i32,
-        name: Option<String>,
-        last_offset: Option<i64>,
+        kind: String,
+        partition_name: Option<String>,
         committed: Option<i64>,
         first: Option<i64>,
-        /// The last offset that the pop got, or `None` if it got no messages from this partition.
         last: Option<i64>,
+        has_more: Option<bool>,
         attempt: Option<i32>,
-        /// Whether this statement obtained the cursor's row lock.
-        locked: bool,
+        excused: Option<i32>,
+        expired_lease: Option<Uuid>,
         wait_seconds: Option<f64>,
     }
 }
 
-positional_row! {
-    /// Extra result columns for queues with `maxDeliveries`. They report how often a lease on the partition's next
-    /// message has expired without an ack, and what follows from that count.
-    #[derive(Clone, Copy, Default)]
-    struct ExpiryColumns {
-        expiries: i32,
-        is_suspect: bool,
-        is_blocked: bool,
-        /// Whether the pop had taken nothing before it reached this partition.
-        is_first: bool,
-        exhausted_lease: Option<Uuid>,
-        excused_attempts: Option<i32>,
-    }
-}
-
 impl CandidateRow {
-    fn outcome(
-        self,
-        expiry: ExpiryColumns,
-        segments: Prefetched,
-        partition: PartitionId,
-        lease_id: LeaseId,
-    ) -> ClaimOutcome {
-        let (Some(name), Some(end)) = (self.name, self.last_offset.map(Offset)) else { return ClaimOutcome::Gone };
-        let (Some(committed), Some(first)) = (self.committed.map(Offset), self.first.map(Offset)) else {
-            return ClaimOutcome::NoCursor;
-        };
-        if let Some(last) = self.last.map(Offset) {
-            let attempt = self.attempt.unwrap_or(1);
-            let (is_suspect, excused_attempts) = (expiry.is_suspect, expiry.excused_attempts.unwrap_or(0));
-            let claimed = Claimed {
-                partition,
-                name,
-                committed,
-                first,
-                last,
-                lease_id,
-                attempt,
-                excused_attempts,
-                is_suspect,
-                segments,
-            };
-            ClaimOutcome::Claimed(claimed, end > last)
-        } else if let Some(lease) = expiry.exhausted_lease.filter(|_| self.locked) {
-            // Report that the message has reached `maxDeliveries` only if this statement got the cursor's row lock.
-            // Otherwise an application may be about to commit an ack for it.
-            ClaimOutcome::Exhausted(Exhausted { lease: LeaseId(lease), deliveries: expiry.expiries })
-        } else if end < first {
-            if committed < end { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
-        } else if expiry.is_blocked {
-            ClaimOutcome::SuspectBlocked
-        } else if self.locked && expiry.is_suspect {
-            // A suspect that was first lost the race against a concurrent claim of another suspect.
-            if expiry.is_first { ClaimOutcome::NotYet(LOCKED_RETRY) } else { ClaimOutcome::SuspectNext }
-        } else if self.locked && self.attempt.is_none() {
-            ClaimOutcome::SuspectNext
-        } else if self.locked {
-            ClaimOutcome::LeftOver
-        } else {
-            let wait = self.wait_seconds.filter(|s| *s > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok());
-            ClaimOutcome::NotYet(wait.unwrap_or(LOCKED_RETRY))
-        }
+    fn outcome(self, partition: PartitionId, lease_id: LeaseId, segments: Prefetched) -> Option<ClaimOutcome> {
+        Some(match (self.kind.as_str(), self.committed) {
+            ("lease" | "alone", Some(committed)) => {
+                let claimed = Claimed {
+                    partition,
+                    name: self.partition_name?,
+                    committed: Offset(committed),
+                    first: Offset(self.first?),
+                    last: Offset(self.last?),
+                    lease_id,
+                    attempt: self.attempt?,
+                    excused_attempts: self.excused.unwrap_or(0),
+                    is_suspect: self.kind == "alone",
+                    segments,
+                };
+                ClaimOutcome::Claimed(claimed, self.has_more?)
+            }
+            ("lease" | "alone" | "not_yet", _) => {
+                let wait = self.wait_seconds.filter(|s| *s > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok());
+                ClaimOutcome::NotYet(wait.unwrap_or(LOCKED_RETRY))
+            }
+            ("exhausted", _) => {
+                ClaimOutcome::Exhausted(Exhausted { lease: LeaseId(self.expired_lease?), deliveries: self.attempt? })
+            }
+            ("suspect_next", _) => ClaimOutcome::SuspectNext,
+            ("blocked", _) => ClaimOutcome::SuspectBlocked,
+            ("no_cursor", _) => ClaimOutcome::NoCursor,
+            ("empty", _) => ClaimOutcome::Empty,
+            ("emptied", _) => ClaimOutcome::Emptied,
+            ("gone", _) => ClaimOutcome::Gone,
+            _ => return None,
+        })
     }
 }

@@ -16,13 +16,6 @@ use crate::store::statement::{PositionalRow, positional_row, sql_file};
 static SQL: LazyLock<ClaimSql> =
     LazyLock::new(|| ClaimSql::new(sql_file!("first_claim"), " FROM results", "id, first, last"));
 
-impl Claim {
-    /// Whether the statement that creates a cursor can also lease its messages. It cannot handle delays or conflation.
-    pub(super) fn is_leasing(&self) -> bool {
-        self.delay_seconds <= 0 && self.window_seconds <= 0 && !self.conflating
-    }
-}
-
 positional_row! {
     /// A row of `first_claim.sql`, which returns two rows per lease. The first has all columns, and describes the
     /// planned lease. The second has only `id` and `group_id`, and confirms that the cursor was inserted.
@@ -89,7 +82,7 @@ impl Store {
             .bind(each.iter().map(|(first, ..)| first.messages_max).collect::<Vec<i64>>())
             .bind(each.iter().map(|(first, ..)| first.partitions_max).collect::<Vec<i64>>())
             .bind(each.iter().map(|(first, ..)| first.lease_seconds as f64).collect::<Vec<f64>>())
-            .bind(each.iter().map(|(first, ..)| first.is_leasing()).collect::<Vec<bool>>())
+            .bind(each.iter().map(|(first, ..)| first.has_plain_options()).collect::<Vec<bool>>())
             .bind_prefetch(prefetch)
             .try_map(|row: PgRow| <(FirstClaimRow, Prefetched)>::decode_at(&row, 0))
             .fetch_all(&self.claims)

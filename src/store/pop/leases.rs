@@ -44,7 +44,8 @@ pub struct LeaseList {
 }
 
 impl Store {
-    /// Stores which partitions each lease covers, so that any broker can extend it.
+    /// Stores which partitions each lease covers, so that any broker can extend it. It replaces a list that a claim has
+    /// written.
     pub async fn record_leases(&self, lists: &[LeaseList]) -> StoreResult<()> {
         let array = |list: &LeaseList| {
             let ids: Vec<String> = list.partitions.iter().map(|partition| partition.0.to_string()).collect();
@@ -68,7 +69,7 @@ impl Store {
     /// `queen.suspect_leases`, which a claim does only for its own group.
     ///
     /// Two kinds of row in `queen.leases` stay while a cursor names their lease, for up to an hour after `expires_at`, and
-    /// after that while the lease is live. The next claim reads a list of one partition (`claim.sql`), and an extension or
+    /// after that while the lease is live. The next claim reads a list of one partition (`functions/claim.sql`), and an extension or
     /// renewal keeps `expires_at` at least 59 minutes ahead, whatever the lease's duration. A row that has been expired for
     /// a minute within its first hour was therefore never extended.
     ///
@@ -196,7 +197,7 @@ impl Store {
     /// If the queue option `delayedProcessing` still hides messages, this also returns the time until the first one
     /// becomes visible. For a queue with that option, the count covers only about `batch` segments per partition.
     ///
-    /// A suspect (see `sql/claim.sql`) counts as a full batch, because a pop cannot grow beyond it. Redeliveries of an
+    /// A suspect (see `functions/claim.sql`) counts as a full batch, because a pop cannot grow beyond it. Redeliveries of an
     /// unordered queue are counted from the marks of the last pop (`unordered/functions/due.sql`), which skip locked rows.
     pub async fn count_deliverable(
         &self,

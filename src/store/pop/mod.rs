@@ -6,5 +6,4 @@ pub mod first_claims;
 mod guarded;
 pub mod leases;
 pub mod prefetch;
-mod redeliveries;
 pub mod setbacks;

@@ -22,7 +22,7 @@ pub struct Redelivery {
 #[derive(Clone, Debug, Default)]
 pub struct Setbacks {
     failures: BTreeMap<Offset, i32>,
-    /// The cursor's column of this name (`sql/claim.sql`).
+    /// The cursor's column of this name (`functions/claim.sql`).
     expired_ends: Vec<i64>,
 }
 

@@ -313,11 +313,9 @@ impl Database {
         sqlx::query_scalar(sql).bind(like).fetch_one(&self.pool).await.unwrap()
     }
 
-    /// The number of pop statements that are waiting for a lock. All of them begin with `WITH`, except the guarded
-    /// claim.
+    /// The number of pop statements that are waiting for a lock. All of them begin with `WITH`.
     pub async fn claim_waits(&self) -> i64 {
-        let guarded = "UPDATE queen.log_consumers c SET worker_id = u.worker_id%";
-        self.lock_waits("WITH %").await + self.lock_waits(guarded).await
+        self.lock_waits("WITH %").await
     }
 
     /// Waits until retention has finished its first scan of the partitions. Rows that a test changes during the scan

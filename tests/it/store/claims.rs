@@ -35,7 +35,6 @@ async fn a_claim_that_names_a_cursor_twice_leases_nothing() {
         window_messages: 0,
         conflating: false,
         deliveries_max: 0,
-        fallback_deliveries_max: 0,
         takes_suspect: true,
         by_label: false,
     };

@@ -184,8 +184,7 @@ txns AS (
 lease_lists AS (
   INSERT INTO queen.leases (id, partition_ids, expires_at)
   SELECT worker_id, array_agg(partition_id), max(lease_expires_at) FROM handed_over
-  -- This is the bit `LEASE_MANY` of `src/ids.rs`.
-  WHERE get_byte(uuid_send(worker_id), 6) & 8 <> 0 GROUP BY worker_id
+  WHERE queen.is_listed_lease(worker_id) GROUP BY worker_id
   \endif
   )
 \endif

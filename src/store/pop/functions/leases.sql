@@ -75,6 +75,11 @@ CREATE OR REPLACE FUNCTION queen.is_auto_ack_lease(lease_id uuid) RETURNS boolea
 RETURN (get_byte(uuid_send(lease_id), 8) >= 192) IS TRUE;
 GRANT EXECUTE ON FUNCTION queen.is_auto_ack_lease TO PUBLIC;
 
+-- Whether the table leases lists the partitions of an ordered lease, like `LeaseId::is_listed` in src/ids.rs. The planner inlines this function.
+CREATE OR REPLACE FUNCTION queen.is_listed_lease(lease_id uuid) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN get_byte(uuid_send(lease_id), 6) & 8 <> 0 AND NOT queen.is_auto_ack_lease(lease_id);
+GRANT EXECUTE ON FUNCTION queen.is_listed_lease TO PUBLIC;
+
 -- Whether the broker chose the size of the lease's batch, like `LeaseId::is_paced` in src/ids.rs. Claims rarely call it, and inlining
 -- would add to the startup cost of each one.
 CREATE OR REPLACE FUNCTION queen.is_paced_lease(lease_id uuid) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$

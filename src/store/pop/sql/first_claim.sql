@@ -60,7 +60,11 @@ made AS (
     SELECT k.* FROM (SELECT array_agg(id) AS ids, array_agg(group_id) AS groups FROM taken) a,
       queen.lock_cursor_keys(a.ids, a.groups) k)
   ORDER BY id, group_id ON CONFLICT DO NOTHING
-  RETURNING partition_id, group_id, batch_end),
+  RETURNING partition_id, group_id, batch_end, worker_id, lease_expires_at),
+listed AS (
+  INSERT INTO queen.leases AS l
+  SELECT worker_id, array_agg(partition_id), max(lease_expires_at) FROM made WHERE queen.is_listed_lease(worker_id) GROUP BY worker_id
+  ON CONFLICT (id) DO UPDATE SET partition_ids = l.partition_ids || excluded.partition_ids, expires_at = greatest(l.expires_at, excluded.expires_at)),
 results AS (
   SELECT id, group_id, request, name, committed, first, last, last_offset, worker_id FROM taken WHERE last IS NOT NULL
   UNION ALL
