@@ -9,7 +9,6 @@ use super::catalog::new_rows::{insert_cursors, insert_partitions};
 use super::catalog::positions::start_of;
 use super::messages::guarded::Append;
 use super::messages::hashes::first_since;
-use super::pop::claims::claim_sql;
 use super::statement::{compact, variant};
 
 /// The text of every `.sql` file, by its name without the extension.
@@ -83,13 +82,17 @@ fn the_reads_of_cursors_agree() {
 
 #[test]
 fn a_hand_over_leases_like_a_guarded_claim() {
-    let lease = section("claim_guarded", "UPDATE", "FROM (");
-    let lease = lease.replace("least(p.last_offset, c.committed + u.messages_max)", "u.batch_end");
-    // New messages cannot have been part of an earlier lease.
-    let lease = lease.replace(&section("claim_guarded", "WHEN c.attempt_end", "ELSE"), "");
+    let lease = section("claim_guarded", "UPDATE", "\\if");
+    let lease = lease.replace("least(u.last_offset, c.committed + u.messages_max)", "u.batch_end");
     let group = section("claim_guarded", "WHERE u.group_id", "OFFSET").replace("$2", "$16");
     let cursor = section("claim_guarded", "WHERE c.ctid", "AND c.committed");
     assert_copied(&["append"], &format!("{lease}…{group}…{cursor}"));
+}
+
+#[test]
+fn all_claims_list_their_partitions_alike() {
+    let insert = section("claim", "INSERT INTO queen.leases", "SELECT ord").replace("FROM leased", "FROM …");
+    assert_copied(&["claim_guarded", "first_claim"], &insert);
 }
 
 #[test]
@@ -99,20 +102,6 @@ fn a_variant_keeps_the_lines_whose_conditions_hold() {
     assert_eq!([kept(true, true), kept(true, false)], ["1 2 3 6", "1 2 4 6"]);
     assert_eq!([kept(false, true), kept(false, false)], ["1 5 6", "1 5 6"]);
     assert!(variant(sql, &[("a", false)]).contains("\\if :b"), "an unknown variable must not pass for false");
-}
-
-/// Each variant must use exactly the parameters that `claims.rs` binds for it, and have only the parts that it needs.
-#[test]
-fn variants_of_the_claim_agree() {
-    for options in 0..4 {
-        let [is_delayed, is_counted] = [1, 2].map(|bit| options & bit != 0);
-        let sql = claim_sql(is_delayed, is_counted).text(None);
-        let bound = 8 + 3 * usize::from(is_delayed) + 3 * usize::from(is_counted);
-        assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
-        let parts = ["delay_seconds", "deliveries_max"].map(|part| sql.contains(part));
-        assert_eq!(parts, [is_delayed, is_counted], "{sql}");
-        assert!(!sql.contains('\\') && sql.ends_with("FROM candidates"), "{sql}");
-    }
 }
 
 /// Each variant must use exactly the parameters that `guarded.rs` binds for it, and have only the parts that it needs.

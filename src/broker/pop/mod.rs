@@ -27,7 +27,6 @@ mod empty_polls;
 pub mod grants;
 mod guarded;
 mod hand_over;
-pub mod lease_lists;
 mod limits;
 pub mod meter;
 mod new_groups;
@@ -141,8 +140,6 @@ pub struct Deliverer {
     pub memory: Memory,
     /// Adds granted leases to the lease registry, to speed up their acks.
     pub grants: Grants,
-    /// Stores which partitions a multi-partition lease covers.
-    pub lease_lists: lease_lists::LeaseLists,
     pub setbacks: details::SetbackReads,
     pub follow_up_checks: waiting::FollowUpChecks,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such

@@ -29,5 +29,6 @@ mod subscription;
 mod subscription_records;
 mod visibility;
 mod wake_ups;
+mod wide_claims;
 mod wide_hand_over;
 mod worker_rules;
