@@ -170,7 +170,6 @@ impl Broker {
         workers(supervisor, "ack_statements", &acks.standby);
         workers(supervisor, "setback_reads", &deliverer.setbacks);
         workers(supervisor, "follow_up_checks", &deliverer.follow_up_checks);
-        workers(supervisor, "lease_lists", &deliverer.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", deliverer.reads.shared());
         workers(supervisor, "hash_searches", &self.transactions.hash_searches);

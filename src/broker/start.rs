@@ -54,7 +54,6 @@ use crate::broker::pop::claim_fusion::ClaimFusion;
 use crate::broker::pop::details::SetbackReads;
 use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
-use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::partition_lookups::PartitionLookups;
 use crate::broker::pop::skipping::Skipping;
 use crate::broker::pop::waiting::FollowUpChecks;
@@ -298,7 +297,6 @@ impl Broker {
             grants: grants.clone(),
             setbacks: SetbackReads::over(&store, config.pop.pop_workers, waiting_max),
             follow_up_checks: FollowUpChecks::over(&store, config.pop.pop_workers, waiting_max),
-            lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
             skipping: skipping.clone(),
             lease_returns: lease_returns.clone(),
             unordered: unordered.clone(),

@@ -28,6 +28,8 @@ NAMES: set[str] = {
     *(f"variable {alias}" for aliases in SETTINGS.values() for alias in aliases),
     # A migration now replaces the indexes, so this background task is gone.
     *(f"metric regent_loop_{name} loop: key_indexes" for name in ("passes_total", "restarts_total", "running")),
+    # Claims now list the partitions of their leases, so this one is gone too.
+    *(f"metric regent_loop_{name} loop: lease_lists" for name in ("passes_total", "restarts_total", "running")),
     # `declare` now refuses the options of Queen MQ that have no effect.
     *(
         f"python {queue}.declare {kind}: {name}"
