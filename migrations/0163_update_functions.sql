@@ -266,6 +266,306 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.erase_from_partition TO PUBLIC;
 
+-- src/store/pop/functions/claim.sql
+CREATE OR REPLACE FUNCTION queen.plan_claim(reader int, partitions bigint[], leases uuid[], messages_left bigint, partitions_left bigint,
+    conflating boolean, delay int, window_seconds int, window_messages bigint, deliveries_max int, takes_suspect boolean, by_label boolean)
+RETURNS TABLE (nth int, kind text, held_until timestamptz, expired_lease uuid, address tid, version xid, partition_name text, first bigint,
+    last bigint, has_more boolean, attempt int, retries int, ends bigint[])
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    live_reader constant int := (SELECT id FROM queen.consumer_groups
+                                 WHERE id = reader AND conflation = conflating AND (NOT fenced OR queen.check_queue(queue_id)));
+    candidate record;
+    delays record;
+    delivery record;
+    visible bigint;
+    lacks_cursors boolean := false;
+BEGIN
+    FOR candidate IN
+        SELECT u.*, p.*, c.*, greatest(c.committed + 1, p.log_start) AS first
+        FROM unnest(partitions, leases) WITH ORDINALITY AS u (partition, lease, nth)
+        LEFT JOIN LATERAL (
+            SELECT name, last_offset, log_start FROM queen.log_partitions
+            WHERE id BETWEEN u.partition AND u.partition ORDER BY id DESC LIMIT 1) p ON true
+        LEFT JOIN LATERAL (
+            SELECT ctid AS address, xmin AS version, c.committed, attempts, attempt_start, attempt_end, worker_id, batch_end, expired_ends,
+                batch_retry_count, last_error, xmax = '0' OR xmax = xmin AS is_unlocked,
+                -- A pause counts for at most a day, because PostgreSQL 15 cannot subtract `infinity`.
+                CASE WHEN paused_until > statement_timestamp() THEN least(paused_until, statement_timestamp() + interval '1 day')
+                    WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at
+                    WHEN handed_out IS NOT NULL THEN statement_timestamp() + interval '100 milliseconds'
+                    WHEN not_before > statement_timestamp() THEN not_before END AS held_until
+            FROM queen.log_consumers c WHERE partition_id = u.partition AND group_id BETWEEN live_reader AND live_reader
+            ORDER BY group_id DESC LIMIT 1) c ON true
+        ORDER BY u.nth
+    LOOP
+        nth := candidate.nth;
+        IF candidate.name IS NULL THEN
+            kind := 'gone';
+        ELSIF candidate.address IS NULL THEN
+            -- The next statement creates the cursor, so the partition keeps its share of the pop.
+            kind := 'no_cursor';
+            messages_left := messages_left - CASE WHEN conflating THEN 1 ELSE candidate.last_offset - candidate.log_start + 1 END;
+            partitions_left := partitions_left - 1;
+            takes_suspect := false;
+            lacks_cursors := true;
+        ELSIF candidate.first > candidate.last_offset THEN
+            kind := CASE WHEN candidate.committed < candidate.last_offset THEN 'emptied' ELSE 'empty' END;
+        ELSIF messages_left <= 0 OR partitions_left <= 0 THEN
+            CONTINUE;
+        ELSE
+            kind := 'not_yet';
+            visible := candidate.last_offset;
+            held_until := candidate.held_until;
+            IF held_until IS NULL AND (delay > 0 OR window_seconds > 0) THEN
+                delays := queen.apply_delays(candidate, messages_left, conflating, delay, window_seconds, window_messages);
+                visible := delays.visible;
+                held_until := delays.held_until;
+            END IF;
+            -- The caller locks the cursors together. One that is locked already must take nothing from the pop's limits.
+            IF held_until IS NULL AND (candidate.is_unlocked OR queen.try_lock_cursor(candidate.address, candidate.version)) THEN
+                delivery := queen.plan_delivery(reader, candidate, visible, messages_left, conflating, deliveries_max);
+                kind := CASE WHEN delivery.is_suspect OR delivery.is_exhausted
+                             THEN queen.judge_suspect(reader, candidate, delivery, deliveries_max, takes_suspect, by_label) ELSE 'lease' END;
+            END IF;
+        END IF;
+
+        IF kind IN ('lease', 'alone') THEN
+            address := candidate.address;
+            version := candidate.version;
+            partition_name := candidate.name;
+            first := candidate.first;
+            last := CASE WHEN conflating THEN visible ELSE delivery.last END;
+            has_more := last < candidate.last_offset;
+            attempt := delivery.attempt;
+            retries := delivery.retries;
+            ends := delivery.expired_ends;
+            messages_left := CASE WHEN kind = 'alone' THEN 0 WHEN conflating THEN messages_left - 1 ELSE messages_left - (last - first + 1) END;
+            partitions_left := partitions_left - 1;
+            takes_suspect := false;
+        ELSIF kind = 'exhausted' THEN
+            attempt := delivery.expiries;
+            expired_lease := candidate.worker_id;
+        END IF;
+        RETURN NEXT;
+        -- Missing cursors are reported to the end, so that one statement creates them all.
+        EXIT WHEN kind = 'suspect_next' OR (messages_left <= 0 OR partitions_left <= 0) AND NOT lacks_cursors;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.plan_claim TO PUBLIC;
+
+-- src/store/pop/functions/claim.sql
+CREATE OR REPLACE FUNCTION queen.apply_delays(candidate record, room bigint, conflating boolean, delay int, window_seconds int,
+    window_messages bigint, OUT visible bigint, OUT held_until timestamptz)
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    at constant timestamptz := clock_timestamp();
+    -- The search for the first delayed message covers the offsets after `low`, up to `high`.
+    low bigint := candidate.first - 1;
+    high bigint := CASE WHEN conflating THEN candidate.last_offset WHEN window_seconds > 0 THEN low + greatest(room, window_messages)
+                        ELSE low + room END;
+    delay_end timestamptz;
+BEGIN
+    IF delay > 0 THEN
+        -- A conflating lease covers a backlog of any size, so it begins with a binary search. Commit times never decrease within a
+        -- partition, and an index on them would slow down every push.
+        WHILE conflating AND high - low > 32 LOOP
+            IF (SELECT created_at FROM queen.log_segments WHERE partition_id = candidate.partition AND base_offset <= (low + high) / 2
+                ORDER BY base_offset DESC LIMIT 1) < at - make_interval(secs => delay) THEN
+                low := (low + high) / 2;
+            ELSE
+                high := (low + high) / 2;
+            END IF;
+        END LOOP;
+        SELECT * INTO visible, delay_end FROM queen.first_delayed(candidate.partition, low, high - low, at, delay);
+    END IF;
+    visible := least(visible, candidate.last_offset);
+
+    -- The window does not apply to a redelivery, once enough messages are waiting, or if a wrong clock has dated them in the future.
+    IF window_seconds > 0 AND candidate.first > coalesce(candidate.attempt_end, -1) AND visible - candidate.first + 1 < window_messages THEN
+        SELECT CASE WHEN created_at > at - make_interval(secs => window_seconds)
+                     AND created_at <= at + make_interval(secs => greatest(window_seconds, 10))
+                    THEN created_at + make_interval(secs => window_seconds) END INTO held_until
+        FROM queen.log_segments WHERE partition_id = candidate.partition AND base_offset <= candidate.first ORDER BY base_offset DESC LIMIT 1;
+    END IF;
+    IF visible < candidate.first THEN
+        held_until := coalesce(held_until, delay_end);
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.apply_delays TO PUBLIC;
+
+-- src/store/pop/functions/claim.sql
+CREATE OR REPLACE FUNCTION queen.plan_delivery(reader int, candidate record, visible bigint, room bigint, conflating boolean, deliveries_max int,
+    OUT last bigint, OUT attempt int, OUT retries int, OUT expired_ends bigint[], OUT expiries int, OUT is_near_limit boolean,
+    OUT is_suspect boolean, OUT is_exhausted boolean)
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    first constant bigint := candidate.first;
+    expired_end bigint;
+    counted_from bigint;
+    lease_end bigint;
+    failures record;
+    is_marked boolean;
+BEGIN
+    last := least(visible, first + room - 1);
+    attempt := 1;
+    retries := candidate.batch_retry_count;
+    IF retries = 0 AND num_nonnulls(candidate.worker_id, candidate.attempt_start, candidate.attempt_end, candidate.expired_ends) = 0 THEN
+        RETURN;
+    END IF;
+
+    -- expired_ends holds the last offset of each expired lease, and keeps those that included the next message. With conflation only a
+    -- lease's last message is delivered, so it keeps those that equal the latest one. Without a limit a lease can expire for ever, so the
+    -- list is cut. An autoAck pop that left its lease behind has delivered nothing.
+    expired_end := CASE WHEN candidate.worker_id IS NOT NULL AND NOT queen.is_auto_ack_lease(candidate.worker_id) THEN candidate.batch_end END;
+    counted_from := greatest(first, CASE WHEN conflating THEN coalesce(expired_end, candidate.expired_ends[cardinality(candidate.expired_ends)]) END);
+    FOREACH lease_end IN ARRAY CASE WHEN deliveries_max > 0 THEN candidate.expired_ends ELSE candidate.expired_ends[:15] END || expired_end LOOP
+        IF lease_end >= counted_from THEN
+            expired_ends := expired_ends || lease_end;
+        END IF;
+    END LOOP;
+    expiries := coalesce(cardinality(expired_ends), 0);
+
+    IF candidate.expired_ends IS NOT NULL OR retries > 0 AND queen.is_paced_lease(candidate.lease) THEN
+        failures := queen.later_failures(first, coalesce(queen.error_offset(candidate.last_error), -1), coalesce(candidate.expired_ends, '{}'),
+                                         candidate.lease, retries);
+        retries := failures.retries;
+        is_marked := failures.is_marked;
+        expired_ends := expired_ends || failures.marks;
+        last := least(last, failures.ends_before - 1);
+    END IF;
+    -- After a partial ack, the next message has been in the leases that expired, and in the last one if a nack ended it.
+    attempt := greatest(expiries + 1, CASE
+        WHEN candidate.attempt_start = first THEN candidate.attempts + 1 - queen.is_auto_ack_lease(candidate.worker_id)::int
+        WHEN is_marked OR candidate.attempt_end >= first AND candidate.worker_id IS NULL THEN expiries + 2 END);
+
+    is_near_limit := deliveries_max > 0 AND expiries >= greatest(deliveries_max - 2, 1);
+    is_suspect := is_near_limit;
+    IF (expiries > 0 OR candidate.attempt_end >= first OR is_marked) AND NOT conflating AND queen.is_paced_lease(candidate.lease) THEN
+        is_suspect := is_near_limit OR expiries + retries >= 2 OR queen.is_last_retry(reader, retries);
+        -- The batch shrinks after an expiry, by the same factor as in broker/ack/pace.rs.
+        last := least(last, CASE WHEN expiries > 0 THEN first + (room - 1) / 4 END);
+    END IF;
+    IF is_suspect THEN
+        -- A consumer that uses autoAck cannot let a lease expire, so it has no suspects.
+        is_suspect := NOT queen.is_auto_ack_lease(candidate.lease)
+            AND (conflating OR queen.hidden_offsets(candidate.partition, reader, first, first) = '{}');
+        last := CASE WHEN is_suspect THEN first ELSE last END;
+    END IF;
+
+    -- A message is dead-lettered only after a lease that held nothing else. A lease's list is purged at most an hour after the lease
+    -- ends, and one more expiry is then required.
+    IF deliveries_max BETWEEN 1 AND expiries AND expired_end = counted_from AND (conflating OR candidate.attempt_start = candidate.batch_end) THEN
+        is_exhausted := NOT queen.is_listed_lease(candidate.worker_id) OR coalesce(
+            (SELECT partition_ids = ARRAY[candidate.partition] FROM queen.leases WHERE id = candidate.worker_id), expiries > deliveries_max);
+    END IF;
+    -- The count belongs to the first message of the previous delivery, or to the one after the cursor. Retention may have deleted it.
+    IF first > greatest(candidate.committed + 1, candidate.attempt_start) THEN
+        retries := 0;
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.plan_delivery TO PUBLIC;
+
+-- src/store/pop/functions/claim.sql
+CREATE OR REPLACE FUNCTION queen.judge_suspect(reader int, candidate record, delivery record, deliveries_max int, takes_suspect boolean,
+    by_label boolean)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    is_last_chance constant boolean := delivery.expiries + 1 >= deliveries_max;
+BEGIN
+    IF delivery.is_exhausted IS NOT TRUE THEN
+        IF delivery.is_near_limit AND queen.is_suspect_blocked(reader, is_last_chance, by_label) THEN
+            RETURN 'blocked';
+        ELSIF NOT takes_suspect THEN
+            RETURN 'suspect_next';
+        ELSIF NOT delivery.is_near_limit THEN
+            RETURN 'alone';
+        END IF;
+    END IF;
+    -- An application that holds the lock may be about to commit an ack for the message.
+    RETURN CASE WHEN NOT queen.try_lock_cursor(candidate.address, candidate.version) THEN 'not_yet' WHEN delivery.is_exhausted THEN 'exhausted'
+        WHEN queen.admit_suspect(reader, candidate.partition, candidate.lease, is_last_chance, by_label) THEN 'alone' ELSE 'not_yet' END;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.judge_suspect TO PUBLIC;
+
+-- src/store/pop/functions/claim.sql
+CREATE OR REPLACE FUNCTION queen.try_lock_cursor(address tid, version xid) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM queen.log_consumers WHERE ctid = address AND xmin = version FOR NO KEY UPDATE SKIP LOCKED;
+    RETURN FOUND;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.try_lock_cursor TO PUBLIC;
+
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.partition_in(id uuid) RETURNS bigint
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    RETURN queen.unscramble(id, (SELECT m.id_secret FROM queen.meta m));
+END $$;
+REVOKE ALL ON FUNCTION queen.partition_in FROM PUBLIC;
+
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.unscramble(id uuid, secret bigint) RETURNS bigint
+LANGUAGE plpgsql IMMUTABLE STRICT AS $$
+DECLARE
+    half constant bigint := 2147483647;
+    key bigint := ('x' || right(replace(id::text, '-', ''), 16))::bit(64)::bigint;
+    upper_half bigint := (key >> 31) & half;
+    lower_half bigint := key & half;
+    mixed bigint;
+    turned int;
+BEGIN
+    FOR round IN REVERSE 3..0 LOOP
+        turned := round * 16 + 1;
+        mixed := upper_half # ((secret << turned) | ((secret >> (64 - turned)) & ((1::bigint << turned) - 1))) # (round::bigint << 40);
+        mixed := queen.u64(queen.u64_product(mixed # ((mixed >> 31) & 8589934591), x'9e3779b97f4a7c15'::bigint));
+        mixed := queen.u64(queen.u64_product(mixed # ((mixed >> 29) & 34359738367), x'bf58476d1ce4e5b9'::bigint));
+        mixed := lower_half # ((mixed >> 32) & half);
+        lower_half := upper_half;
+        upper_half := mixed;
+    END LOOP;
+    RETURN (upper_half << 31) | lower_half;
+END $$;
+REVOKE ALL ON FUNCTION queen.unscramble FROM PUBLIC;
+
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.is_lease_id(lease_id text) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN lease_id ~ '^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}$';
+GRANT EXECUTE ON FUNCTION queen.is_lease_id TO PUBLIC;
+
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.lease_partitions(lease_id text) RETURNS bigint[]
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    IF NOT queen.is_lease_id(lease_id) THEN
+        RETURN '{}';
+    ELSIF substr(lease_id, 16, 1) < '8' COLLATE "C" THEN
+        RETURN ARRAY[queen.partition_in(lease_id::uuid)];
+    END IF;
+    RETURN coalesce((SELECT l.partition_ids FROM queen.leases l WHERE l.id = lease_id::uuid), '{}');
+END $$;
+REVOKE ALL ON FUNCTION queen.lease_partitions FROM PUBLIC;
+
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.is_listed_lease(lease_id uuid) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN get_byte(uuid_send(lease_id), 6) & 8 <> 0 AND NOT queen.is_auto_ack_lease(lease_id);
+GRANT EXECUTE ON FUNCTION queen.is_listed_lease TO PUBLIC;
+
+-- src/store/pop/functions/plain_cursors.sql
+CREATE OR REPLACE FUNCTION queen.is_plain_cursor(c queen.log_consumers, lease_id uuid) RETURNS boolean LANGUAGE sql STABLE AS $$
+    -- The cursor has no lease, retry delay or pause, and was not used by an unordered queue.
+    SELECT c.worker_id IS NULL AND c.not_before IS NULL AND (c.paused_until > statement_timestamp()) IS NOT TRUE AND c.handed_out IS NULL
+        -- Only the general claim decides whether a message is delivered alone, and clears the counts of earlier messages.
+        AND c.expired_ends IS NULL AND c.excused_attempts IS NULL AND (c.attempts IS NULL OR NOT queen.is_paced_lease(lease_id))
+$$;
+GRANT EXECUTE ON FUNCTION queen.is_plain_cursor TO PUBLIC;
+
+-- src/store/pop/functions/plain_cursors.sql
+CREATE OR REPLACE FUNCTION queen.next_attempt(c queen.log_consumers) RETURNS int LANGUAGE sql IMMUTABLE AS $$
+    SELECT CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1 WHEN c.attempt_end > c.committed THEN 2 ELSE 1 END
+$$;
+GRANT EXECUTE ON FUNCTION queen.next_attempt TO PUBLIC;
+
 -- src/store/retention/functions/trim.sql
 CREATE OR REPLACE FUNCTION queen.trim_partitions(kind int, ids bigint[], starts bigint[], ends bigint[])
 RETURNS TABLE (trimmed_id bigint, is_empty boolean) LANGUAGE plpgsql STRICT AS $$
@@ -306,6 +606,191 @@ BEGIN
     SELECT m.id, m.last_offset < m.high FROM moved m;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.trim_partitions TO PUBLIC;
+
+-- src/store/staged/functions/ack.sql
+CREATE OR REPLACE FUNCTION queen.ack_offset(lease_id text, partition_id text, log_offset bigint, status text DEFAULT 'completed',
+    reason text DEFAULT NULL, delay_ms bigint DEFAULT NULL, keep_lease boolean DEFAULT false)
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    IF (partition_id <> '' AND log_offset >= 0) IS NOT TRUE THEN
+        RAISE EXCEPTION 'partition_id and log_offset must be the partitionId and the offset that a pop with details=true returned'
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF current_setting('transaction_isolation') = 'read committed' THEN
+        -- The block below costs a subtransaction.
+        RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
+    END IF;
+    BEGIN
+        RETURN queen.ack_message(lease_id, NULL, status, reason, partition_id, delay_ms, keep_lease IS TRUE, log_offset);
+    EXCEPTION WHEN serialization_failure THEN
+        PERFORM queen.refuse_isolation(SQLERRM);
+    END;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_offset FROM PUBLIC;
+
+-- src/store/staged/functions/ack_offsets.sql
+CREATE OR REPLACE FUNCTION queen.ack_offsets(lease_ids text[], partition_ids text[], log_offsets bigint[])
+RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    IF (cardinality(lease_ids) = cardinality(log_offsets) AND cardinality(partition_ids) = cardinality(log_offsets)
+        AND '' <> ALL (partition_ids) AND 0 <= ALL (log_offsets)) IS NOT TRUE THEN
+        RAISE EXCEPTION 'the arrays must have the leaseId, the partitionId and the offset of each message, from a pop with details=true'
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF current_setting('transaction_isolation') = 'read committed' THEN
+        -- The block below costs a subtransaction.
+        PERFORM queen.complete_offsets(lease_ids, partition_ids, log_offsets);
+        RETURN;
+    END IF;
+    BEGIN
+        PERFORM queen.complete_offsets(lease_ids, partition_ids, log_offsets);
+    EXCEPTION WHEN serialization_failure THEN
+        PERFORM queen.refuse_isolation(SQLERRM);
+    END;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_offsets FROM PUBLIC;
+
+-- src/store/staged/functions/ack_offsets.sql
+CREATE OR REPLACE FUNCTION queen.complete_offsets(lease_ids text[], partition_ids text[], log_offsets bigint[])
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    owner uuid := queen.caller_tenant();
+    named record;
+BEGIN
+    FOR named IN
+        WITH parts AS MATERIALIZED (
+            SELECT queen.is_unordered_lease(lease) AS is_unordered, CASE WHEN queen.is_lease_id(lease) THEN lease::uuid END AS lease,
+                   queen.unscramble(partition::uuid, (SELECT id_secret FROM queen.meta)) AS partition,
+                   array_agg(DISTINCT log_offset) AS offsets
+            FROM unnest(lease_ids, partition_ids, log_offsets) AS m (lease, partition, log_offset) GROUP BY m.lease, m.partition)
+        SELECT is_unordered, array_agg(lease) AS leases, array_agg(partition) AS partitions, array_agg(log_offset) AS offsets
+        FROM (SELECT is_unordered, lease, partition, unnest(offsets) AS log_offset FROM parts) m GROUP BY is_unordered ORDER BY is_unordered
+    LOOP
+        IF array_position(named.leases, NULL) IS NOT NULL THEN
+            PERFORM queen.refuse_lease();
+        ELSIF named.is_unordered THEN
+            PERFORM queen.complete_deliveries(owner, named.leases, named.partitions, named.offsets);
+        ELSE
+            PERFORM queen.complete_cursors(owner, named.leases, named.partitions, named.offsets);
+        END IF;
+    END LOOP;
+    PERFORM queen.ring();
+END $$;
+REVOKE ALL ON FUNCTION queen.complete_offsets FROM PUBLIC;
+
+-- src/store/staged/functions/ack_offsets.sql
+CREATE OR REPLACE FUNCTION queen.complete_cursors(owner uuid, leases uuid[], partitions bigint[], offsets bigint[])
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    -- The cursors of a batch nearly always belong to one group, which saves searching each partition for the lease.
+    likely_group constant int := queen.leased_group(partitions[1], leases[1]);
+    held record;
+BEGIN
+    WITH wanted AS MATERIALIZED (
+        SELECT m.*, coalesce((SELECT CASE WHEN c.worker_id = m.lease THEN c.group_id END FROM queen.log_consumers c
+                              WHERE c.partition_id = m.partition AND c.group_id BETWEEN likely_group AND likely_group
+                              ORDER BY c.group_id DESC LIMIT 1), queen.leased_group(m.partition, m.lease)) AS reader
+        FROM (SELECT lease, partition, min(log_offset) AS low, max(log_offset) AS high
+              FROM unnest(leases, partitions, offsets) AS m (lease, partition, log_offset) GROUP BY lease, partition) m),
+    owned AS MATERIALIZED (
+        SELECT g.id, g.conflation FROM queen.consumer_groups g
+        WHERE g.id = ANY (ARRAY(SELECT DISTINCT reader FROM wanted)) AND (SELECT tenant FROM queen.queues WHERE id = g.queue_id) = owner)
+    SELECT array_agg(c.place) AS places, array_agg(w.high) AS targets, bool_and(c.place IS NOT NULL) AS is_leased,
+           min(c.lease_expires_at) AS expires_at, bool_or(w.low <= c.committed) AS is_repeat,
+           -- A conflating lease delivered only its last message.
+           min(CASE WHEN w.high > c.batch_end THEN w.high
+                    WHEN w.low < c.batch_end AND w.reader IN (SELECT id FROM owned WHERE conflation) THEN w.low END) AS unknown_offset
+    INTO held
+    -- Cursors are locked in the global lock order. The index is read backwards for the same reason as in queen.move_cursor.
+    FROM (SELECT * FROM wanted ORDER BY partition, reader) w LEFT JOIN LATERAL (
+        SELECT c.ctid AS place, c.committed, c.batch_end, c.lease_expires_at FROM queen.log_consumers c
+        WHERE c.partition_id = w.partition AND c.group_id BETWEEN w.reader AND w.reader AND c.worker_id = w.lease
+          AND w.reader IN (SELECT id FROM owned)
+        ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c) c ON true;
+    -- Expiry is checked after the locks, which may have taken a while.
+    IF NOT held.is_leased OR held.expires_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    ELSIF held.is_repeat THEN
+        RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
+    ELSIF held.unknown_offset IS NOT NULL THEN
+        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', held.unknown_offset USING ERRCODE = 'QL003';
+    END IF;
+
+    WITH moves AS MATERIALIZED (
+        SELECT m.place, m.target, c.*, m.target >= c.batch_end AS is_over
+        FROM unnest(held.places, held.targets) AS m (place, target),
+            LATERAL (SELECT partition_id, group_id, worker_id, committed, batch_end, not_before FROM queen.log_consumers
+                     WHERE ctid = m.place OFFSET 0) c),
+    moved AS (
+        UPDATE queen.log_consumers c SET
+            committed = m.target, total_consumed = c.total_consumed + (m.target - c.committed), batch_retry_count = 0, last_error = NULL,
+            attempts = CASE WHEN c.attempt_end > m.target THEN c.attempts END,
+            attempt_start = CASE WHEN c.attempt_end > m.target THEN c.attempt_start END,
+            attempt_end = CASE WHEN c.attempt_end > m.target THEN c.attempt_end END,
+            batch_end = CASE WHEN NOT m.is_over THEN c.batch_end END,
+            worker_id = CASE WHEN NOT m.is_over THEN c.worker_id END,
+            lease_expires_at = CASE WHEN NOT m.is_over THEN c.lease_expires_at END,
+            lease_acquired_at = CASE WHEN m.is_over THEN NULL WHEN c.not_before IS NULL THEN c.lease_acquired_at ELSE clock_timestamp() END,
+            not_before = CASE WHEN NOT m.is_over THEN c.not_before END
+        FROM moves m WHERE c.ctid = m.place),
+    staged AS (
+        INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
+        SELECT partition_id, group_id, worker_id, is_over, false, CASE WHEN NOT is_over THEN not_before END, target - committed FROM moves)
+    -- These rows let a later queen.ack(lease_id) complete the rest of a lease, so a lease without a rest needs none.
+    INSERT INTO queen.settled_partitions
+    SELECT e.worker_id, unnest(e.ended) FROM (SELECT worker_id, array_agg(partition_id) AS ended FROM moves WHERE is_over GROUP BY worker_id) e
+    WHERE cardinality(e.ended) < (SELECT cardinality(l.partition_ids) FROM queen.leases l WHERE l.id = e.worker_id)
+    ON CONFLICT DO NOTHING;
+END $$;
+REVOKE ALL ON FUNCTION queen.complete_cursors FROM PUBLIC;
+
+-- src/store/staged/functions/ack_offsets.sql
+CREATE OR REPLACE FUNCTION queen.complete_deliveries(owner uuid, leases uuid[], partitions bigint[], offsets bigint[])
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    outcome record;
+BEGIN
+    WITH named AS MATERIALIZED (SELECT * FROM unnest(leases, partitions, offsets) AS m (lease, partition, log_offset)),
+    -- A pop by label has a group on each of its queues.
+    seen AS MATERIALIZED (
+        SELECT l.lease, d.group_id, sum(d.messages) OVER (PARTITION BY l.lease) AS messages
+        FROM (SELECT DISTINCT lease FROM named) l,
+            LATERAL (SELECT group_id, count(*) AS messages FROM queen.deliveries WHERE lease_id = l.lease GROUP BY group_id
+                     HAVING max(due_at) > clock_timestamp()) d
+        WHERE (SELECT (SELECT tenant FROM queen.queues WHERE id = g.queue_id) FROM queen.consumer_groups g WHERE g.id = d.group_id) = owner),
+    -- IS TRUE makes each of these lists a hash table. As a join, it could be scanned once for each row.
+    finished AS (
+        DELETE FROM queen.deliveries d
+        WHERE d.lease_id = ANY (ARRAY(SELECT lease FROM seen)) AND ((d.lease_id, d.partition_id, d.log_offset) IN (TABLE named)) IS TRUE
+        RETURNING d.lease_id, d.partition_id, d.group_id, d.due_at),
+    staged AS (
+        INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, completed)
+        SELECT partition_id, group_id, lease_id, (lease_id, sum(count(*)) OVER (PARTITION BY lease_id)) IN (SELECT lease, messages FROM seen),
+               false, count(*)
+        FROM finished GROUP BY lease_id, partition_id, group_id)
+    SELECT count(*) AS messages, min(due_at) AS expires_at,
+           (SELECT count(DISTINCT lease) FROM seen) = (SELECT count(DISTINCT lease) FROM named) AS is_leased
+    INTO outcome FROM finished;
+    IF NOT outcome.is_leased OR outcome.expires_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    ELSIF outcome.messages < cardinality(offsets) THEN
+        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at % of these offsets', cardinality(offsets) - outcome.messages
+            USING ERRCODE = 'QL003';
+    END IF;
+END $$;
+REVOKE ALL ON FUNCTION queen.complete_deliveries FROM PUBLIC;
+
+-- src/store/staged/functions/ack_steps.sql
+CREATE OR REPLACE FUNCTION queen.refuse_isolation(error text) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE EXCEPTION 'use READ COMMITTED or a longer lease (leaseSeconds) if this repeats, because in % a renewal of the lease '
+        'during the transaction makes its ack fail: %', upper(current_setting('transaction_isolation')), error
+        USING ERRCODE = 'serialization_failure', HINT = 'Regent''s workers renew a lease after a third of its time.';
+END $$;
+REVOKE ALL ON FUNCTION queen.refuse_isolation FROM PUBLIC;
 
 -- src/store/staged/functions/new_groups.sql
 CREATE OR REPLACE FUNCTION queen.skip_staged(queue_ids integer[], partition_ids bigint[], offsets bigint[], writers xid8[]) RETURNS void
@@ -478,6 +963,17 @@ BEGIN
     END IF;
 END $$;
 REVOKE ALL ON FUNCTION queen.refuse_schedule FROM PUBLIC;
+
+-- src/store/staged/functions/roles.sql
+CREATE OR REPLACE PROCEDURE queen.grant_ack(role regrole, tenant uuid DEFAULT NULL)
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    CALL queen.grant_push(role, tenant);
+    EXECUTE format('GRANT EXECUTE ON FUNCTION queen.ack(text), queen.ack(uuid), queen.ack(text, text, text, text, text), '
+        'queen.ack(text, text, text, text, bigint, text), queen.ack(text, text, text, bigint, text), '
+        'queen.ack(text, text, text, boolean, bigint, text, text), queen.ack_offset, queen.ack_offsets TO %s', role);
+END $$;
+REVOKE ALL ON PROCEDURE queen.grant_ack FROM PUBLIC;
 
 -- src/store/staged/functions/roles.sql
 CREATE OR REPLACE FUNCTION queen.require_tenant(client jsonb) RETURNS boolean
@@ -1092,3 +1588,16 @@ CREATE TRIGGER note_correction BEFORE UPDATE ON queen.clock FOR EACH ROW EXECUTE
 CREATE TRIGGER release_lease AFTER DELETE ON queen.staged_acks FOR EACH ROW
     WHEN (OLD.comes_again AND NOT OLD.is_over AND NOT OLD.keeps_lease AND queen.is_unordered_lease(OLD.worker_id::text))
     EXECUTE FUNCTION queen.release_after_staged_nack();
+
+-- Every role that can acknowledge a message by its offset can also acknowledge a batch.
+DO $$
+DECLARE
+    grantee text;
+BEGIN
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.oid = 'queen.ack_offset'::regproc
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION queen.ack_offsets TO %s', grantee);
+    END LOOP;
+END $$;
