@@ -3,7 +3,7 @@
 //! In each step, 64 clients handle one message each, through a proxy that delays and counts statements. A single
 //! statement that is not shared costs one round trip per message, which fails the step. `--nocapture` shows the counts.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
@@ -171,6 +171,54 @@ async fn ordered_pops() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unordered_pops() {
     pops(false).await;
+}
+
+/// The pops and acks that Regent's own workers send, first with a backlog and then while they wait for the pushes.
+async fn workers(ordered: bool) {
+    let site = Site::start().await;
+    site.expect_sharing(async |queue| {
+        site.fill(queue, ordered, 2).await;
+        let pop = |slots| Pop::worker(queue, slots).wait_ms(30_000);
+        // `guardStart` costs each pop a lookup until the group is created and then cached. These pops take one partition each.
+        for extra in [CLIENTS, CLIENTS + 1] {
+            site.broker.push(json!([item(queue, extra, "a"), item(queue, extra, "b")])).await;
+            site.acknowledge(site.broker.pop(&pop(2)).await.items("completed")).await;
+        }
+        let held = site.step("pops", async |_| site.broker.pop(&pop(2)).await.messages).await;
+        assert_eq!(held.iter().flatten().count(), 2 * CLIENTS);
+        site.step("acks", async |n| site.acknowledge(held[n].iter().map(Message::worker_item).collect()).await).await;
+
+        let done = Cell::new(0);
+        let work = async || loop {
+            let jobs = site.broker.pop(&pop(10)).await.messages;
+            site.acknowledge(jobs.iter().map(Message::worker_item).collect()).await;
+            done.set(done.get() + jobs.len());
+        };
+        let producers = async {
+            site.broker.wait_until_parked(8).await;
+            site.count("from the push to the ack", async {
+                concurrently(async |n| site.broker.push(json!([item(queue, n, "awaited")])).await).await;
+                eventually(PATIENCE, async || done.get() == CLIENTS).await;
+            })
+            .await;
+        };
+        tokio::select! {
+            _ = join_all((0..8).map(|_| work())) => {}
+            () = producers => {}
+        }
+        site.broker.wait_until_parked(0).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ordered_workers() {
+    workers(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unordered_workers() {
+    workers(false).await;
 }
 
 async fn acks(ordered: bool) {

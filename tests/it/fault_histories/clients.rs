@@ -209,7 +209,11 @@ impl Clients<'_> {
                     (Pop::partition(&queue, &partition), Some(nth))
                 }
                 2 => (Pop::discover().set("namespace", self.plan.label()).partitions(3), None),
-                _ => (Pop::queue(&queue).partitions(rng.random_range(0..4)), Some(nth)),
+                _ => match rng.random_range(0..4) {
+                    // The rules do not expect a dead letter from expired leases, so that limit is out of reach.
+                    2.. => (Pop::queue(&queue).offering(batch as i64, 1_000), Some(nth)),
+                    partitions => (Pop::queue(&queue).partitions(partitions), Some(nth)),
+                },
             };
             let pop = if rng.random_bool(0.7) { pop.wait_ms(rng.random_range(1..600)) } else { pop };
             let auto_ack = rng.random_ratio(1, 6);

@@ -13,6 +13,8 @@ use crate::harness::{Broker, PATIENCE, Pop, eventually, let_time_pass, without_s
 
 const JOBS: usize = 12;
 const ROUNDS: usize = 6;
+/// The free slots that each worker offers.
+const SLOTS: i64 = 10;
 
 /// How a job is pushed or acknowledged.
 #[derive(Clone, Copy, Debug)]
@@ -55,11 +57,11 @@ impl Team {
     async fn work(&self, at: usize, ack: &Cell<Way>, done: &Cell<usize>) {
         let broker = self.broker(at);
         loop {
-            for job in broker.pop(&Pop::queue("q").group("g").all().batch(1).wait_ms(20_000)).await.messages {
-                let mut item = job.item("completed");
+            for job in broker.pop(&Pop::worker("q", SLOTS).wait_ms(20_000)).await.messages {
                 match ack.get() {
-                    Way::Http => assert!(broker.ack_one("g", item).await.success),
+                    Way::Http => assert!(broker.ack("g", vec![job.worker_item()]).await[0].success),
                     Way::Transaction => {
+                        let mut item = job.worker_item();
                         (item["type"], item["consumerGroup"]) = (json!("ack"), json!("g"));
                         transact(broker, item).await;
                     }
@@ -143,6 +145,23 @@ async fn a_job_on_one_broker() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_on_two_brokers() {
     a_job_costs_at_most(15.0, 2).await;
+}
+
+/// The push also takes the lease, so an event needs only that statement and its ack.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_on_an_ordered_queue() {
+    let team = Team::start(1, without_statistics).await;
+    let (ack, done) = (Cell::new(Way::Http), Cell::new(0));
+    let producer = async {
+        team.broker(0).wait_until_parked(1).await;
+        let idle_rate = team.rate_while_idle(2).await.min(team.rate_while_idle(3).await);
+        let path = Path { push: Way::Http, is_delayed: false, ack: Way::Http };
+        expect_at_most(2.7, "an event", async || team.statements_per_job(path, idle_rate, &done).await).await;
+    };
+    tokio::select! {
+        () = team.work(0, &ack, &done) => {}
+        () = producer => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -143,7 +143,9 @@ impl Shop {
         let mut app = None;
         while self.works.load(Ordering::SeqCst) {
             let pop = Pop::queue("orders").group("payments").all().lease(LEASE_SECONDS).wait_ms(300);
-            let pop = pop.batch(rng.random_range(1..8)).partitions(rng.random_range(1..3));
+            let batch = rng.random_range(1..8);
+            // No order may become a dead letter, however often its lease expires.
+            let pop = if rng.random_bool(0.5) { pop.offering(batch, 1_000) } else { pop.batch(batch).partitions(1) };
             let reply = self.broker(&mut rng).try_send(Method::GET, &pop.target(), None).await;
             let Some(reply) = reply.ok().filter(|reply| reply.status == 200) else {
                 between_attempts().await;

@@ -169,9 +169,9 @@ impl Load<'_> {
                 1 => Pop::partition(&self.plan.queue(named), PARTITIONS.choose(&mut rng).unwrap()),
                 _ => Pop::discover().set("namespace", self.plan.label()),
             };
-            let pop = pop.group(group).all().batch(rng.random_range(1..5)).partitions(2).lease(LEASE_SECONDS);
+            let pop = pop.group(group).all().offering(rng.random_range(1..5), 1_000).lease(LEASE_SECONDS);
             let asked = self.story.now();
-            let Some(response) = self.send(broker, &pop.set("details", true).wait_ms(300).target(), None).await else {
+            let Some(response) = self.send(broker, &pop.wait_ms(300).target(), None).await else {
                 between_attempts().await;
                 continue;
             };

@@ -8,14 +8,21 @@ use crate::harness::{Broker, Client, Database, PATIENCE, Pop, eventually};
 
 /// Pushes to a queue while a pop waits there.
 async fn hand_over(broker: &Broker, queue: &str) {
-    let pop = Pop::queue(queue).group("g").all().wait_ms(5_000);
-    for n in 0..10 {
+    let pop = Pop::worker(queue, 20).wait_ms(5_000);
+    // Twenty partitions are enough for one push worker to get several.
+    for partitions in [1, 20].repeat(6) {
         let push = async {
             broker.wait_until_parked(1).await;
-            broker.push_ids(queue, "p", [n.to_string()]).await
+            let item = |partition| json!({ "queue": queue, "partition": format!("p{partition}"), "payload": 1 });
+            broker.push((0..partitions).map(item).collect()).await
         };
-        let (popped, _) = tokio::join!(broker.pop(&pop), push);
-        broker.ack("g", popped.items("completed")).await;
+        let mut items = tokio::join!(broker.pop(&pop), push).0.items("completed");
+        while items.len() < partitions {
+            let more = broker.pop(&pop).await;
+            assert!(!more.is_empty());
+            items.extend(more.items("completed"));
+        }
+        broker.ack("g", items).await;
     }
 }
 
