@@ -58,6 +58,7 @@ const HOT: &[(&str, &str)] = &[
     ("guarded push to new partitions", "written AS MATERIALIZED"),
     ("shared append", "AS other_hashes"),
     ("hand-over", "handed_over AS"),
+    ("hand-over of several partitions", "lease_lists AS"),
     ("guarded claim", "u.last_offset > c.batch_end"),
     ("guarded claim of a wide pop", "shares AS MATERIALIZED"),
     ("claiming", "queen.plan_claim"),
