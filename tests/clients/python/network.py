@@ -272,7 +272,8 @@ def the_proxy_variables_apply(t):
         import os, ssl
         for os.environ["no_proxy"] in ("", "127.0.0.2"):
             for url in (None, "http://127.0.0.2:{plain[1]}", "https://127.0.0.2:{secure[1]}"):
-                run(AsyncRegent(url, ssl_context=ssl.create_default_context(cafile="{authority}")).queue(queue.name).push(1))
+                context = ssl.create_default_context(cafile="{authority}") if url and url.startswith("https") else None
+                run(AsyncRegent(url, ssl_context=context).queue(queue.name).push(1))
     """
     equal(t.program(text, http_proxy=proxy, https_proxy=proxy).wait(), 0)
     equal((t.seen, t.depth()), ([(b"POST", True), (b"CONNECT", True)], 6))
