@@ -85,7 +85,7 @@ async fn first_claims_and_redeliveries_list_their_partitions_across_statements()
     assert_eq!(listed(&broker, &first).await, Some((100, true)));
     broker.db.expire_leases().await;
     let broker = broker.restart().await;
-    let again = broker.pop(&wide(100)).await;
+    let again = broker.pop(&Pop::queue("q").group("g").batch(100).partitions(100)).await;
     assert_eq!(listed(&broker, &again).await, Some((100, true)));
     assert_eq!(ack_from_sql(&broker, &again).await, 100);
 }

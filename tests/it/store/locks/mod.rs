@@ -42,7 +42,7 @@ async fn a_seek_between_the_reading_and_the_locking_of_a_claim_stands() {
         let (client, pop) = ((*broker).clone(), pop.clone());
         tokio::spawn(async move { client.pop(&pop).await })
     };
-    eventually(PATIENCE, async || broker.db.lock_waits("%visible_end%").await == 1).await;
+    eventually(PATIENCE, async || broker.db.lock_waits("%queen.plan_claim%").await == 1).await;
     broker.db.seek(-1).await;
     gate.commit().await.unwrap();
     let mut seen = claiming.await.unwrap().messages;
