@@ -179,7 +179,8 @@ class Consumer:
         if len(self._acks) > 3 * BATCH_MAX or self._backlog.halves:
             return 0
         if self.plan.is_batch:
-            return free and max(self.plan.size - self._backlog.jobs, 0)
+            # A truncated batch is about to start. A pop for the rest of it would make the next batch that small.
+            return 0 if self._is_truncated and waiting else free and max(self.plan.size - self._backlog.jobs, 0)
         return self._pace.batch(max(free - waiting, 0), max(waiting - free, 0))
 
     def _awaits_acks(self, now: float) -> bool:
