@@ -61,10 +61,15 @@ async fn encrypted_payloads_follow_another_name_tenant_or_key() {
     assert_eq!(stranger.get("/api/v1/dlq").await.json()["messages"].as_array().unwrap().len(), 2);
     assert_eq!(source.pop(&Pop::queue("copy").group("g")).await.messages[0].data, "confidential");
     let file = export(&source, &[]).await;
-    import(&source, &["--tenant", TENANT], &file).await;
-    let plain = export(&source, &["--decrypt", "--tenant", TENANT]).await;
+    let refusal = run(&source, 1, &["import", "--tenant", TENANT], file.as_bytes()).await.1;
+    assert!(refusal.contains("encrypted for another tenant"), "{refusal}");
+    import(&source, &["--tenant", TENANT], &export(&source, &["--decrypt"]).await).await;
+    // Behind a gateway, the default tenant is the operator, who may import another tenant's ciphertext.
+    let operator = keyed().await;
+    import(&operator, &[], &export(&source, &["--tenant", TENANT]).await).await;
     // A message, a dead letter with its message, and a timer in each of two queues, and the stream state.
-    assert_eq!(plain.matches("confidential").count(), 9);
+    assert_eq!(export(&operator, &["--decrypt"]).await.matches("confidential").count(), 9);
+    let plain = export(&source, &["--decrypt", "--tenant", TENANT]).await;
 
     assert!(run(&stranger, 1, &["import"], file.as_bytes()).await.1.contains("REGENT_ENCRYPTION_KEY"));
     import(&stranger, &["--tenant", TENANT], &plain).await;
@@ -95,7 +100,7 @@ async fn a_position_that_rests_on_a_snapshot_and_staged_rows_are_carried() {
     eventually(PATIENCE, async || source.db.last_offset("q", "timed").await == Some(0)).await;
     source.post_json("/api/v1/system/maintenance", &json!({"enabled": true})).await.expect(200);
     source.db.execute("SELECT queen.push('q', 'p', '2', 'staged')").await;
-    let file = export(&source, &["q"]).await;
+    let file = export(&source, &["q", "--ignore-spools"]).await;
     assert!(file.contains(r#"{"type":"staged""#), "{file}");
     import(&target, &[], &file).await;
     eventually(PATIENCE, async || target.db.last_offset("q", "p").await == Some(2)).await;

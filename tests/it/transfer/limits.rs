@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
-use super::{DEFAULT_TENANT, edited, export, furnished, import, is_refused, keyed, put_key, set_limits, store_window};
+use super::{
+    DEFAULT_TENANT, edited, export, furnished, import, is_refused, keyed, put_key, run, set_limits, store_window,
+};
 use crate::harness::{Road, TestBroker, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +57,9 @@ async fn key_versions_keep_rising_and_no_file_makes_other_exports_unusable() {
     put_key(&source, "eur", 1).await;
     let file = export(&source, &[]).await;
     let high = edited(&export(&target, &[]).await, "keyVersions", "last", json!(999_999_999_999_999_i64));
-    import(&shared, &["--tenant", "0b8a4b0e-6a53-4f3e-9a53-5f9d1b3c2a10"], &high).await;
+    let as_tenant = ["import", "--tenant", "0b8a4b0e-6a53-4f3e-9a53-5f9d1b3c2a10"];
+    assert!(run(&shared, 1, &as_tenant, high.as_bytes()).await.1.contains("only an operator"));
+    import(&shared, &[], &high).await;
     let version = put_key(&shared, "usd", 1).await;
     import(&source, &[], &export(&shared, &[]).await).await;
     assert!(put_key(&source, "usd", 2).await > version);

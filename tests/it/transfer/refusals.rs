@@ -159,7 +159,8 @@ async fn an_export_waits_for_the_pushes_in_the_spools() {
     };
     broker.push_ids("q", "p", ["stored"]).await;
     maintain(true).await;
-    broker.push_ids("q", "p", ["spooled"]).await;
+    let spooled = r#"{"items": [{"queue": "q", "partition": "p", "transactionId": "spooled", "payload": 1}]}"#;
+    assert!(broker.post("/api/v1/push", spooled.to_owned()).await.text.contains("buffered"));
     assert!(broker.get("/api/v1/export").await.expect(429).text.contains("--ignore-spools"));
     assert!(!export(&broker, &["--ignore-spools"]).await.contains("spooled"));
     maintain(false).await;

@@ -56,7 +56,9 @@ async fn entries_read_of(db: &Database, indexes: [&str; 4]) -> Vec<i64> {
 
 async fn stream(client: &Client, shard: &Value, route: &str, operations: Value) -> Value {
     let mut body = shard.clone();
-    body["state_ops"] = operations;
+    if !operations.is_null() {
+        body["state_ops"] = operations;
+    }
     let done = client.post_json(&format!("/streams/v1/{route}"), &body).await.expect(200).json();
     assert_eq!(done["success"], true, "{done}");
     done
