@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{KEY, PRETTY, edited, export, furnished, import, keyed, put_key, records, run, with_key};
+use super::{KEY, PRETTY, edited, export, furnished, import, keyed, put_key, records, run, set_limits, with_key};
 use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,6 +61,9 @@ async fn encrypted_payloads_follow_another_name_tenant_or_key() {
     assert_eq!(stranger.get("/api/v1/dlq").await.json()["messages"].as_array().unwrap().len(), 2);
     assert_eq!(source.pop(&Pop::queue("copy").group("g")).await.messages[0].data, "confidential");
     let file = export(&source, &[]).await;
+    for broker in [&source, &stranger] {
+        set_limits(broker, "kv-timers/quotas", TENANT, json!({})).await;
+    }
     let refusal = run(&source, 1, &["import", "--tenant", TENANT], file.as_bytes()).await.1;
     assert!(refusal.contains("encrypted for another tenant"), "{refusal}");
     import(&source, &["--tenant", TENANT], &export(&source, &["--decrypt"]).await).await;
@@ -80,6 +83,7 @@ async fn encrypted_payloads_follow_another_name_tenant_or_key() {
     let letter = source.get("/api/v1/dlq?queue=orders").await.json()["messages"][0]["id"].take();
     let orders = export(&source, &["orders"]).await;
     let third = ["--tenant", "0b8a4b0e-6a53-4f3e-9a53-5f9d1b3c2a11"];
+    set_limits(&stranger, "kv-timers/quotas", third[1], json!({})).await;
     import(&stranger, &third, &orders).await;
     let id = letter.as_str().unwrap();
     assert!(orders.contains(id) && !export(&stranger, &third).await.contains(id));
