@@ -22,20 +22,28 @@ export function optionalText(name: string, given: unknown): string | undefined {
   const value = typeof given === "object" ? unwrap(given) : given;
   // Other objects, such as a Map or a promise, would all get the same name.
   const isComposite = Array.isArray(value) || Object.prototype.toString.call(value) === "[object Object]";
-  if (isComposite || Number.isFinite(value)) return jsonbText(name, JSON.parse(JSON.stringify(value)));
+  if (isComposite || Number.isFinite(value)) return jsonbText(JSON.parse(JSON.stringify(value, refuseOpaque(name))));
   return text(name, value) || undefined;
 }
 
+/** A replacer that refuses instances with only hidden state, such as private fields, because they would all get the same name. */
+function refuseOpaque(name: string): (key: string, value: unknown) => unknown {
+  return (_, value) => {
+    if (typeof value !== "object" || !value || Array.isArray(value) || types.isBoxedPrimitive(value)) return value;
+    const isInstance = Reflect.getPrototypeOf(Reflect.getPrototypeOf(value) ?? value) !== null;
+    if (isInstance && Object.keys(value).length === 0) throw new TypeError(`${name} holds an object that has no fields in JSON`);
+    return value;
+  };
+}
+
 /** The text that PostgreSQL writes for a JSON value. Earlier releases left the conversion to it, and partitions must keep their names. */
-function jsonbText(name: string, value: unknown): string {
+function jsonbText(value: unknown): string {
   if (typeof value === "number") return withoutExponent(value);
   if (typeof value !== "object" || !value) return JSON.stringify(value);
-  if (Array.isArray(value)) return `[${value.map((inner) => jsonbText(name, inner)).join(", ")}]`;
+  if (Array.isArray(value)) return `[${value.map(jsonbText).join(", ")}]`;
   const inOrder = (a: Buffer, b: Buffer) => a.length - b.length || a.compare(b);
   const entries = Object.entries(value).sort(([a], [b]) => inOrder(Buffer.from(a), Buffer.from(b)));
-  // Objects that keep their state in private fields would all get the same name.
-  if (entries.length === 0) throw new TypeError(`${name} holds an object that has no fields in JSON; convert it to a string`);
-  return `{${entries.map(([key, inner]) => `${JSON.stringify(key)}: ${jsonbText(name, inner)}`).join(", ")}}`;
+  return `{${entries.map(([key, inner]) => `${JSON.stringify(key)}: ${jsonbText(inner)}`).join(", ")}}`;
 }
 
 function withoutExponent(value: number): string {

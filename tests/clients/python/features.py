@@ -121,6 +121,7 @@ def only_the_last_failure_is_an_error(t):
 
 @trial
 def draining_workers_run_side_by_side(t):
+    gateway = t.gateway()
     mail = t.regent.queue(f"{t.name}.mail")
 
     async def bill(job):
@@ -131,9 +132,8 @@ def draining_workers_run_side_by_side(t):
         while not t.seen:
             await result(t.stop.wait(0.05) if t.blocking else asyncio.sleep(0.05))
 
-    gateway = t.gateway()
     t.push("a1", "a2")
-    workers = t.queue.worker(t.handler(bill)), t.regent.queue(mail.name).worker(t.handler(t.note))
+    workers = t.queue.worker(t.handler(bill)), mail.worker(t.handler(t.note))
     worker = t.start(lambda: t.regent.work(*workers, until_empty=True, stop=t.stop))
     until(lambda: len(gateway.seen("pop")) >= 3)
     t.gate.set()
@@ -209,8 +209,9 @@ def draining_keeps_a_job_after_a_shutdown_or_a_lost_lease(t):
     until(lambda: t.seen)
     t.shut_down(worker)
     gateway.faults["lease"].append(respond(200, {"success": False}))
-    # The job returns when its lease has expired, which may be before the worker ends.
-    t.work(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), until_empty=True, lease_seconds=4).result(TIMEOUT)
+    # A worker ends at once if the job is not back yet. After the lost lease, the job may return before the worker ends.
+    while len(t.seen) < 2:
+        t.work(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), until_empty=True, lease_seconds=4).result(TIMEOUT)
     t.complete()
     equal((t.seen, t.dead()), (["a"] * 3, {}))
 

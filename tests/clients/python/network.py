@@ -27,7 +27,7 @@ class TlsBench(Bench):
     ssl_context = None
 
     def connect(self, url=None, **options):
-        super().connect(url, ssl_context=self.ssl_context, **options)
+        super().connect(url, ssl_context=self.ssl_context if "https" in str(url) else None, **options)
 
     def gateway(self, **options):
         gateway = super().gateway()

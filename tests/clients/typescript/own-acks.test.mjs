@@ -101,8 +101,8 @@ describe("acks from SQL", { concurrency: true }, () => {
   });
 
   scenario("concurrent calls of ackAndPush in a batch keep their order, even if the first is retried", async (s) => {
-    const [forwarded, next] = [[], s.regent.queue(`${s.name}.2`)];
     await s.proxy(({ route }) => route === "transaction" && s.seen(route).length <= 1 && [502, ""]);
+    const [forwarded, next] = [[], s.regent.queue(`${s.name}.2`)];
     await s.push("a1", "a2", "a3");
     await s.workBatch((jobs) => Promise.all(jobs.map((job) => job.ackAndPush(next.message(job.id)))), { untilEmpty: true });
     await next.work((job) => forwarded.push(job.data), { untilEmpty: true });
