@@ -4,7 +4,7 @@ import json
 
 
 def write(stand, path):
-    stand.command("export", "--output", path)
+    stand.command("export", "--ignore-spools", "--output", path)
 
 
 def load(stand, path):
@@ -29,7 +29,8 @@ def is_kept(record, later):
 
 def check(stand, path):
     """Fails unless the broker's own export has every record of the file, field by field."""
-    found = records(stand.command("export"))
+    # Maintenance mode is on, and keeps the recorded spool from draining.
+    found = records(stand.command("export", "--ignore-spools"))
     missing = [record for record in records(path.read_text("utf-8")) if not any(is_kept(record, later) for later in found)]
     if missing:
         raise SystemExit(f"{path} has these records, and this broker does not:\n  " + "\n  ".join(map(json.dumps, missing)))

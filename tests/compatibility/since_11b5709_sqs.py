@@ -168,7 +168,13 @@ def expect_messages(client, queue, recorded):
 
 def check_queues(client, recorded):
     for queue, attributes in recorded["queues"].items():
-        same(fields([client.attributes(queue)], attributes), [attributes], f"the attributes of {queue}")
+        found = client.attributes(queue)
+        if client.stand.sql(f"SELECT 1 FROM queen.queues WHERE name = '{queue}' AND NOT encryption_enabled"):
+            # Releases up to 0.7.0 reported encryption for queues that had none.
+            attributes = {name: value for name, value in attributes.items() if not name.startswith("Kms")}
+            attributes["SqsManagedSseEnabled"] = "false"
+            assert "KmsMasterKeyId" not in found, f"{queue} reports a key, and is not encrypted"
+        same(fields([found], attributes), [attributes], f"the attributes of {queue}")
         same(client.call("ListQueueTags", queue).get("Tags"), TAGS, f"the tags of {queue}")
     (url,) = client.call("ListDeadLetterSourceQueues", "tasks-dead")["queueUrls"]
     same(url.rpartition("/")[2], "tasks", "the source of tasks-dead")

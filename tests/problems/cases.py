@@ -8,6 +8,7 @@ import base64
 import os
 import subprocess
 import time
+import urllib.request
 
 from broker import get
 from cell import Queue, in_background, until
@@ -112,10 +113,14 @@ def missing_token(queue):
 
 
 def missing_key(queue):
+    # Only the first broker has a key.
+    queue.broker = queue.cell.first
     queue.configure(encryptionEnabled=True)
     queue.push(1)
     keyless = queue.cell.start_broker("keyless", "--database-url", queue.cell.database)
-    assert get(f"{keyless.url}/api/v1/pop/queue/{queue.name}?details=true&wait=true&timeout=1000")[0] == 503
+    pop = f"{keyless.url}/api/v1/pop/queue/{queue.name}?consumerGroup=g&subscriptionMode=all&details=true&wait=true&timeout=2000"
+    status, text = get(urllib.request.Request(pop, headers=queue.headers), timeout=30)
+    assert status == 503, (status, text)
     yield
     # This problem ends two minutes after the last such pop, or with its broker.
     keyless.stop()

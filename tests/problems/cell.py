@@ -139,25 +139,29 @@ def log_of(broker):
 class Queue:
     def __init__(self, cell, name, tenant):
         self.cell, self.name, self.tenant, self.headers = cell, name, tenant, {"x-queen-tenant": tenant}
+        self.broker = cell.second
+
+    def call(self, method, path, body=None):
+        return self.cell.call(method, path, body, self.headers, self.broker)
 
     def regent(self, *words):
         return self.cell.regent(*words, "--tenant", self.tenant)
 
     def configure(self, **options):
-        self.cell.call("POST", "/api/v1/configure", {"queue": self.name, "options": options}, self.headers)
+        self.call("POST", "/api/v1/configure", {"queue": self.name, "options": options})
 
     def push(self, count=1, payload=1):
-        return self.cell.call("POST", "/api/v1/push", {"items": [{"queue": self.name, "payload": payload}] * count}, self.headers)
+        return self.call("POST", "/api/v1/push", {"items": [{"queue": self.name, "payload": payload}] * count})
 
     def pop(self, group="g", **parameters):
         defaults = {"consumerGroup": group, "subscriptionMode": "all", "batch": 1, "wait": "true", "timeout": 30_000}
         path = f"/api/v1/pop/queue/{self.name}?{urllib.parse.urlencode(defaults | parameters)}"
-        return self.cell.call("GET", path, None, self.headers).get("messages", [])
+        return self.call("GET", path).get("messages", [])
 
     def ack(self, messages, status="completed", group="g"):
         for message in messages:
             item = {key: message[key] for key in ("transactionId", "partitionId", "leaseId")}
-            self.cell.call("POST", "/api/v1/ack", item | {"status": status, "consumerGroup": group}, self.headers)
+            self.call("POST", "/api/v1/ack", item | {"status": status, "consumerGroup": group})
 
     def drain(self):
         self.ack(self.pop(batch=100))
