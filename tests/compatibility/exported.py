@@ -31,6 +31,10 @@ def check(stand, path):
     """Fails unless the broker's own export has every record of the file, field by field."""
     # Maintenance mode is on, and keeps the recorded spool from draining.
     found = records(stand.command("export", "--ignore-spools"))
+    # An import encrypts the reason of an encrypted dead letter, which releases up to 0.7.0 stored in clear.
+    opened = records(stand.command("export", "--ignore-spools", "--decrypt"))
+    reasons = {record["id"]: record["reason"] for record in opened if record["type"] == "deadLetter"}
+    found += [record | {"reason": reasons[record["id"]]} for record in found if record["type"] == "deadLetter"]
     missing = [record for record in records(path.read_text("utf-8")) if not any(is_kept(record, later) for later in found)]
     if missing:
         raise SystemExit(f"{path} has these records, and this broker does not:\n  " + "\n  ".join(map(json.dumps, missing)))

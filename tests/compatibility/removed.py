@@ -37,6 +37,7 @@ NAMES: set[str] = {
         for kind in ("keywords", "optional")
         for name in ("ttl", "max_size")
     ),
+    *(f"python {queue}.declare arguments: {count}" for queue in ("Queue", "AsyncQueue") for count in (31, 32)),
     *(
         f"typescript {owner} {kind}: {name}"
         for owner in ("Queue.declare argument 1", "QueueOptions")
