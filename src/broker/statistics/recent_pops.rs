@@ -3,10 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use dashmap::DashMap;
-use foldhash::fast::RandomState;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::broker::concurrency::counted_map::CountedMap;
 use crate::ids::TenantId;
 
 /// How long a pop counts as recent.
@@ -39,7 +38,7 @@ impl PopKey {
 
 #[derive(Debug, Default)]
 pub struct RecentPops {
-    popped_at: DashMap<PopKey, Instant, RandomState>,
+    popped_at: CountedMap<PopKey, Instant>,
 }
 
 impl RecentPops {

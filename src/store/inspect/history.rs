@@ -13,6 +13,9 @@ use crate::store::error::{StoreResult, Timed};
 /// The usual size of a stored event with its index entries.
 const EVENT_BYTES: usize = 256;
 
+/// A partition and the database's time, with the `history_seconds`, `encryption_enabled` and tenant of its queue.
+type HistoryOptions = (i64, DateTime<Utc>, Option<i32>, bool, Uuid);
+
 /// What happened to a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
@@ -75,7 +78,7 @@ impl Store {
         let mut partitions: Vec<i64> = events.iter().map(|event| event.partition.0).collect();
         partitions.sort_unstable();
         partitions.dedup();
-        let kept: Vec<(i64, DateTime<Utc>, Option<i32>, bool, Uuid)> = sqlx::query_as(
+        let kept: Vec<HistoryOptions> = sqlx::query_as(
             "SELECT u.id, clock_timestamp(), q.* FROM unnest($1::bigint[]) AS u (id), \
                LATERAL (SELECT history_seconds, encryption_enabled, tenant FROM queen.queues \
                  WHERE id = (SELECT p.queue_id FROM queen.log_partitions p WHERE p.id = u.id) OFFSET 0) q",
