@@ -113,6 +113,7 @@ async fn a_button_for_all_jobs_asks_again_if_there_are_more() {
 async fn every_option_that_deletes_data_asks_first() {
     let broker = TestBroker::start().await;
     broker.configure("q", json!({"deadLetterQueue": false, "dlqAfterMaxRetries": true})).await;
+    let confirmation = Regex::new(r#"name="sure" value="(\w+)""#).unwrap();
     for (option, value, loss) in [
         ("deadLetterRetentionSeconds", "2h", Some("Dead letters older than 2 h will be deleted")),
         ("deadLetterRetentionSeconds", "1h", Some("Dead letters older than 1 h will be deleted")),
@@ -130,7 +131,7 @@ async fn every_option_that_deletes_data_asks_first() {
         if let Some(loss) = loss {
             assert_says(&html, &[loss]);
             assert_eq!(options(&broker, "q").await, before, "{option}");
-            let sure = Regex::new(r#"name="sure" value="(\w+)""#).unwrap().captures(&html).unwrap()[1].to_owned();
+            let sure = confirmation.captures(&html).unwrap()[1].to_owned();
             html = submit(&broker, "configure-queue", &editor, &[(option, value), ("sure", &sure)], 200).await;
         }
         assert_says(&html, &["The options were saved"]);
