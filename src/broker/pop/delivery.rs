@@ -60,7 +60,7 @@ pub struct Delivered {
     pub skipped: Option<Offset>,
     /// Whether the delivery ends because this broker cannot decrypt the next message.
     pub is_before_undecryptable: bool,
-    /// Whether the delivery ends because the response has no room for the next message.
+    /// Whether the delivery ends because the next message would exceed the response's size limit.
     is_before_size_limit: bool,
     /// Whether the group uses conflation, and its one message is a replay. Such a message may be superseded.
     pub is_conflated_replay: bool,

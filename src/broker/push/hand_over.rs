@@ -41,7 +41,7 @@ struct Planned<'a> {
     pop: Reservation<'a>,
     lease_id: LeaseId,
     ranges: SmallVec<Range, 1>,
-    /// The room in the pop's batch. It is negative if the last range ends before its segment does.
+    /// The unused part of the pop's batch. It is negative if the last range ends before its segment does.
     messages_left: i64,
 }
 
