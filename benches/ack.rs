@@ -15,8 +15,8 @@ use regent::broker::ack::resolve::decision::{AckStatus, Location, Position, Reso
 use regent::broker::ack::resolve::resolver::{Resolver, Window};
 use regent::broker::ack::{Fingerprint, LeaseGrant};
 use regent::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
-use regent::store::ack::advances::PositionalAdvance;
-use regent::store::ack::cursors::HashRow;
+use regent::store::cursors::acks::advances::PositionalAdvance;
+use regent::store::cursors::acks::settlements::HashRow;
 use uuid::Uuid;
 
 /// The broker's.

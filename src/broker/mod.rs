@@ -1,15 +1,17 @@
 //! The broker layer, which makes all decisions. It contains no HTTP handling and no SQL.
 
 pub mod ack;
-pub mod acks;
+pub mod ack_requests;
 pub mod admin;
 pub mod admission;
+pub mod autopilot;
 mod background;
 pub mod catalog;
 mod clock;
 pub mod concurrency;
 pub mod console;
 pub mod cycles;
+pub mod dead_letters;
 pub mod erasure;
 pub mod error;
 mod expiry;
@@ -42,11 +44,9 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::acks::Acks;
+use crate::broker::ack_requests::Acks;
 use crate::broker::admin::audit::AuditTrail;
-use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
-use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::admin::queues::QueueAdmin;
 use crate::broker::admin::stream_queries::StreamQueryAdmin;
@@ -55,6 +55,8 @@ use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::console::Console;
 use crate::broker::cycles::Cycles;
+use crate::broker::dead_letters::DeadLetters;
+use crate::broker::dead_letters::bulk::LetterJobs;
 use crate::broker::erasure::Eraser;
 use crate::broker::error::{BrokerError, BrokerResult};
 pub use crate::broker::gauges::Gauges;

@@ -14,7 +14,7 @@ use super::names;
 use super::output::{CliResult, Failure, Out, Table, bar, count, note};
 use super::validate;
 use super::values::{instant, timestamp};
-use crate::broker::admin::dead_letters::causes::SAMPLE;
+use crate::broker::dead_letters::causes::SAMPLE;
 use crate::broker::problems::group_argument;
 use crate::ids::QUEUE_MODE_GROUP;
 

@@ -100,11 +100,11 @@
 
 pub mod error;
 
-pub mod ack;
 pub mod admin;
 pub mod catalog;
 pub mod check;
 pub mod clock;
+pub mod cursors;
 pub mod database;
 pub mod dead_letters;
 pub mod erasure;
@@ -117,7 +117,6 @@ pub mod names;
 pub mod notify;
 pub mod old_versions;
 mod pool_sizes;
-pub mod pop;
 pub mod problems;
 pub mod removals;
 pub mod retention;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueName, TenantId};
-use crate::store::ack::last_errors::LastError;
+use crate::store::cursors::acks::last_errors::LastError;
 use crate::store::database::connection::is_outcome_unknown;
 use crate::store::error::{During, StoreResult, Timed};
 pub use crate::store::messages::guarded::StagedKey;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::ack::advances::{OnLocked, advance_sql};
 use super::catalog::columns::{clear_finished_attempt, partition_created_at};
 use super::catalog::new_rows::{insert_cursors, insert_partitions};
 use super::catalog::positions::start_of;
+use super::cursors::acks::advances::{OnLocked, advance_sql};
 use super::messages::guarded::Append;
 use super::messages::hashes::first_since;
 use super::statement::{compact, variant};

@@ -9,8 +9,8 @@ use sqlx::postgres::PgRow;
 
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
 use crate::store::Connection;
-use crate::store::ack::cursors::{CursorWrite, SpanRead, decode_span};
-use crate::store::ack::letters::{FiledLetter, bind_letters};
+use crate::store::cursors::acks::letters::{FiledLetter, bind_letters};
+use crate::store::cursors::acks::settlements::{CursorWrite, SpanRead, decode_span};
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTx;

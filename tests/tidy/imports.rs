@@ -13,12 +13,12 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
-         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics problems inspect erasure admin notify transfer clock survey pool_sizes",
+         dead_letters cursors kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics problems inspect erasure admin notify transfer clock survey pool_sizes",
     ),
     (
         "src/broker",
-        "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged pop kv timers streams
-         transaction retention clock transfer admin inspect jobs problems console acks admission cycles erasure expiry gauges sqs start background",
+        "error concurrency messages catalog limits ready statistics ack autopilot unordered notify spool push staged pop kv timers streams
+         transaction retention clock transfer dead_letters admin inspect jobs problems console ack_requests admission cycles erasure expiry gauges sqs start background",
     ),
     (
         "src/http",

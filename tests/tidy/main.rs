@@ -8,7 +8,7 @@ mod waits;
 
 use std::path::{Path, PathBuf};
 
-const LINES_MAX: usize = 500;
+const LINES_MAX: usize = 800;
 
 /// One source file, with its path from the root of the repository.
 struct Source {

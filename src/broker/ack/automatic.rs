@@ -12,7 +12,7 @@ use super::coverage::Hit;
 use super::fusion::{AckShard, Covered, FlushPermit, Flushed, WaitingAdvance};
 use super::{AckPipeline, Inner};
 use crate::metrics::POP_CLAIM_WAIT_SECONDS;
-use crate::store::ack::advances::OnLocked;
+use crate::store::cursors::acks::advances::OnLocked;
 
 impl AckPipeline {
     /// Durably completes the batches of one pop, and returns the outcome of each.

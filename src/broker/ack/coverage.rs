@@ -1,7 +1,7 @@
 //! Whether an ack covers exactly the delivered batch. If so, the cursor is advanced without being read (the fast path).
 
 use super::item::Release;
-use crate::store::ack::advances::PositionalAdvance;
+use crate::store::cursors::acks::advances::PositionalAdvance;
 
 /// An ack that completes exactly the delivered batch, so the cursor can be advanced without being read first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

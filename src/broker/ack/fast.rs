@@ -15,7 +15,7 @@ use super::registry::partition::AckedIds;
 use super::resolve::Settled;
 use super::status::AckStatus;
 use crate::ids::LeaseId;
-use crate::store::ack::advances::OnLocked;
+use crate::store::cursors::acks::advances::OnLocked;
 
 /// The result of trying to apply an ack without reading its cursor. `Resolve` means that the cursor must be read.
 pub enum Fast {

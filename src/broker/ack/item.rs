@@ -6,9 +6,9 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use super::status::{AckDelay, AckStatus};
-pub use crate::broker::ready::group::Release;
+pub use crate::broker::ready::Release;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, TransactionHash};
-pub use crate::store::ack::cursors::PresentedLease;
+pub use crate::store::cursors::acks::settlements::PresentedLease;
 
 impl PresentedLease {
     pub fn id(self) -> Option<LeaseId> {

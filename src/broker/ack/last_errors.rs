@@ -3,7 +3,7 @@
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::messages::encryption::Encryption;
 use crate::ids::{Offset, QueueId, QueueName};
-use crate::store::ack::last_errors::{EncryptingQueues, ErrorWrite, LastError};
+use crate::store::cursors::acks::last_errors::{EncryptingQueues, ErrorWrite, LastError};
 
 /// Short enough to stay inside its row. `queen.keep_error` applies the same limit.
 const TEXT_BYTES_MAX: usize = 1000;

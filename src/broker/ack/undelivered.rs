@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::broker::ack::AckPipeline;
 use crate::broker::ack::resolve::outcome::Change;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
-use crate::broker::ready::group::Release;
+use crate::broker::ready::Release;
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::unordered::leases::Unacked;
 use crate::store::{Store, StoreResult};

@@ -2,10 +2,8 @@
 //! and the audit trail.
 
 pub mod audit;
-pub mod dead_letters;
 pub mod group_use;
 pub mod groups;
-pub mod letter_jobs;
 pub mod maintenance;
 pub mod moves;
 pub mod queues;

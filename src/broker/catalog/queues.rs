@@ -244,5 +244,5 @@ pub fn lease_seconds(requested: Option<i64>, options: &QueueOptions) -> i64 {
         .filter(|s| *s > 0)
         .or_else(|| Some(i64::from(options.lease_time)).filter(|s| *s > 0))
         .unwrap_or(LEASE_SECONDS_DEFAULT)
-        .min(crate::store::pop::leases::LEASE_SECONDS_MAX)
+        .min(crate::store::cursors::claims::leases::LEASE_SECONDS_MAX)
 }

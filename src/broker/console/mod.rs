@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-use crate::broker::admin::dead_letters::DeadLetters;
-use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelection};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::result_cache::ResultCache;
+use crate::broker::dead_letters::DeadLetters;
+use crate::broker::dead_letters::causes::{Cause, LetterLine, LetterSelection};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::analytics::{BrokerPoint, DatabaseReport, Window};
 use crate::broker::inspect::groups::GroupList;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use chrono::Utc;
 
 use super::{Console, QUERY_WAIT};
-use crate::broker::admin::dead_letters::causes::{SAMPLE, cause_of};
+use crate::broker::dead_letters::causes::{SAMPLE, cause_of};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
 use crate::store::dead_letters::reasons;

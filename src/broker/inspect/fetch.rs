@@ -13,7 +13,7 @@ use super::log::{Record, SpanRequest};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::{Limits, LongPollSlot};
-use crate::broker::ready::parking::{Parked, Parking};
+use crate::broker::ready::{Parked, Parking};
 use crate::broker::ready::{ReadyIndex, WakeKey};
 use crate::ids::{Offset, QueueName, TenantId};
 use crate::pinning;

@@ -16,8 +16,8 @@ use crate::broker::concurrency::memory::Held;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::LongPollSlot;
+use crate::broker::ready::Parked;
 use crate::broker::ready::WakeKey;
-use crate::broker::ready::parking::Parked;
 use crate::ids::{Offset, PartitionId, QueueName};
 use crate::pinning;
 

@@ -13,8 +13,8 @@ use crate::broker::error::BrokerResult;
 use crate::broker::statistics::totals::Count;
 use crate::ids::LeaseId;
 use crate::store::StoreError;
-use crate::store::ack::letters::FiledLetter;
 use crate::store::admin::jobs::{CHANGES_MAX, JobOutcome};
+use crate::store::cursors::acks::letters::FiledLetter;
 
 const PAGE_JOBS: usize = 1_000;
 /// A later page would also select the jobs that consumers have started since the request began.

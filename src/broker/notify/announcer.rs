@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::message::{Details, GROUPS_PER_MESSAGE, Notification, Outbox, PARTITIONS_PER_MESSAGE, Urgency};
 use crate::broker::ack::ReleaseListener;
 use crate::broker::messages::appended::{Appended, AppendedPartitions};
+use crate::broker::ready::Assignment;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::assignment::Assignment;
-use crate::broker::ready::group::{Change, Release};
+use crate::broker::ready::{Change, Release};
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId};
 

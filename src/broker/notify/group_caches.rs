@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::ack::pacing::Pacing;
+use crate::broker::autopilot::batches::Pacing;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::group::Release;
+use crate::broker::ready::Release;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId};
 

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-use crate::broker::ack::relay::AckReport;
+use crate::broker::autopilot::relay::AckReport;
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::messages::appended::Appended;
-use crate::broker::ready::assignment::Assignment;
-use crate::broker::ready::demand::DemandReport;
-use crate::broker::ready::group::{Change, Release};
+use crate::broker::ready::Assignment;
+use crate::broker::ready::DemandReport;
+use crate::broker::ready::{Change, Release};
 use crate::ids::{GroupId, LeaseMark, PartitionId, QueueId, QueueName, TenantId};
 
 /// PostgreSQL rejects `NOTIFY` payloads of 8,000 bytes or more.

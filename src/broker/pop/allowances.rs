@@ -20,7 +20,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::pinning;
-use crate::store::pop::allowances::Allowance;
+use crate::store::cursors::claims::allowances::Allowance;
 use crate::store::{Store, StoreError};
 
 /// How often a group at `maxConcurrency` is checked. An ack ends the wait earlier, but an expiry does not.

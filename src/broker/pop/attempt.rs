@@ -17,8 +17,8 @@ use super::{Attempt, EmptyPoll, Leaser, PopPath, PopRequest, Popped, Scope, Size
 use crate::broker::catalog::groups::{Policy, Subscriber};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
+use crate::broker::ready::LeaseTerms;
 use crate::broker::ready::ReadyGroup;
-use crate::broker::ready::waiter::LeaseTerms;
 use crate::broker::statistics::recent_pops::PopKey;
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueName};
 use crate::store::catalog::groups::{GroupRow, Registration};

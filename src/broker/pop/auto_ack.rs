@@ -19,7 +19,7 @@ use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::Offset;
 use crate::store::StoreError;
-use crate::store::ack::advances::PositionalAdvance;
+use crate::store::cursors::acks::advances::PositionalAdvance;
 
 const LEASE_MIN: Duration = Duration::from_secs(5);
 

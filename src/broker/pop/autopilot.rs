@@ -1,6 +1,6 @@
 //! Chooses the batch size and the number of partitions for pops with `autopilot=true`.
 //!
-//! The rule for the batch size is in `ack/pace.rs`, and is the same on every route. The rule for the number of partitions
+//! The rule for the batch size is in `autopilot/batch_size.rs`, and is the same on every route. The rule for the number of partitions
 //! is in `ready/width.rs`.
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use metrics::{Counter, Histogram, counter, histogram};
 
 use super::request::{PopRequest, Sizes};
-use crate::broker::ack::pacing::Pacing;
+use crate::broker::autopilot::batches::Pacing;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::ready::width::{Change, GroupWidth, Pace};
 use crate::broker::ready::{ReadyGroup, ReadyIndex};

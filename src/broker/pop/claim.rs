@@ -25,11 +25,11 @@ use super::span::ClaimedSpan;
 use crate::broker::ack::undelivered::{Spent, Undelivered};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::ready::group::{Hold, Readiness};
+use crate::broker::ready::{Hold, Readiness};
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::Store;
-use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed, WINDOW_MESSAGES};
+use crate::store::cursors::claims::general::{Claim, ClaimOutcome, ClaimOutcomes, Claimed, WINDOW_MESSAGES};
 
 /// The maximum number of partitions that a pop tries to lease in one statement.
 const CANDIDATES_MAX: i64 = 64;

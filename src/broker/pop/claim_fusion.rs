@@ -1,4 +1,4 @@
-//! Claim fusion: concurrent pops share the statements that take their leases (`store/pop/claims.rs`).
+//! Claim fusion: concurrent pops share the statements that take their leases (`store/cursors/claims/general.rs`).
 //!
 //! [`Flush::claim`] runs the statements, each for the candidates that the earlier ones have left open. Usually one is
 //! enough. They skip rows that are already locked, and wait at most 100 ms for a row that becomes locked meanwhile. They
@@ -20,7 +20,7 @@ use crate::broker::messages::reads::prefetch::PrefetchPlan;
 use crate::broker::ready::ReadyIndex;
 use crate::config::Config;
 use crate::ids::{GroupId, PartitionId};
-use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes};
+use crate::store::cursors::claims::general::{Claim, ClaimOutcome, ClaimOutcomes};
 use crate::store::{Store, StoreError, StoreResult};
 
 /// The maximum number of partitions that one statement tries to lease, over all the pops that share it.
@@ -313,7 +313,7 @@ fn respond_from_outcomes(jobs: Vec<ClaimJob>, seen: &HashMap<(PartitionId, Group
 mod tests {
     use super::*;
     use crate::ids::Offset;
-    use crate::store::pop::claims::Claimed;
+    use crate::store::cursors::claims::general::Claimed;
 
     const GROUP: GroupId = GroupId(3);
 

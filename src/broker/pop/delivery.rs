@@ -10,8 +10,8 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash, escaped_len};
+use crate::store::cursors::claims::setbacks::Setbacks;
 use crate::store::messages::segments::Span;
-use crate::store::pop::setbacks::Setbacks;
 
 /// The estimated JSON overhead of one message in a response, excluding its payload and its partition and group names.
 const MESSAGE_BYTES: usize = 400;

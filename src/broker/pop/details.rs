@@ -13,7 +13,7 @@ use crate::broker::concurrency::shared_statement::{Connections, Outputs, Request
 use crate::broker::error::BrokerResult;
 use crate::ids::Offset;
 use crate::store::Store;
-use crate::store::pop::setbacks::{Redelivery, Setbacks};
+use crate::store::cursors::claims::setbacks::{Redelivery, Setbacks};
 
 /// The limits of one query.
 const POPS_MAX: usize = 256;

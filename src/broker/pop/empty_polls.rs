@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{EmptyPoll, PopRequest};
 use crate::broker::catalog::groups::Policy;
-use crate::broker::ready::waiter::LeaseTerms;
+use crate::broker::ready::LeaseTerms;
 use crate::broker::ready::{ReadyGroup, WakeKey};
 use crate::ids::{GroupId, QueueId, QueueName};
 

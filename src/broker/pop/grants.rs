@@ -10,7 +10,7 @@ use crate::broker::ack::fusion::Flushed;
 use crate::broker::ack::{AckPipeline, Fingerprint, LeaseGrant};
 use crate::broker::concurrency::detached::Detached;
 use crate::ids::PartitionId;
-use crate::store::pop::claims::Exhausted;
+use crate::store::cursors::claims::general::Exhausted;
 
 #[derive(Clone, Debug)]
 pub struct Grants {

@@ -1,4 +1,4 @@
-//! Decides when pops take their leases with a cheap compare-and-set (the *guarded* statement, `store/pop/guarded.rs`).
+//! Decides when pops take their leases with a cheap compare-and-set (the *guarded* statement, `store/cursors/claims/guarded.rs`).
 //!
 //! The statement fails if the cursor is leased, delayed or locked, or if retention has deleted its next message. The
 //! pop then needs a second statement. This is common for a group's first pop of a partition, for redeliveries, and
@@ -8,8 +8,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::broker::messages::meter::meter;
-use crate::store::pop::claims::{Claim, ClaimOutcomes};
-use crate::store::pop::prefetch::Prefetch;
+use crate::store::cursors::claims::general::{Claim, ClaimOutcomes};
+use crate::store::cursors::claims::prefetch::Prefetch;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// After repeated failures, the broker takes leases without trying a compare-and-set, for at most this many batches of

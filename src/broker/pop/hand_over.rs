@@ -11,8 +11,8 @@ use super::span::ClaimedSpan;
 use super::{PopRequest, Sizes};
 use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
 use crate::broker::catalog::queues::Queue;
-use crate::broker::ready::parking::Parked;
-use crate::broker::ready::waiter::LeaseTerms;
+use crate::broker::ready::LeaseTerms;
+use crate::broker::ready::Parked;
 use crate::store::catalog::groups::GroupRow;
 
 /// Describes the lease that a push may take on behalf of this waiting pop. Returns `None` unless the pop is a long poll

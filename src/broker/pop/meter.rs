@@ -16,7 +16,7 @@ use crate::broker::statistics::totals::Count;
 use crate::ids::GroupId;
 use crate::metrics as names;
 use crate::store::catalog::queues::QueueOptions;
-use crate::store::pop::claims::{ClaimOutcome, Claimed, STUCK_DELIVERIES};
+use crate::store::cursors::claims::general::{ClaimOutcome, Claimed, STUCK_DELIVERIES};
 
 /// A partition counts as stuck once its messages were delivered this many times, even if `retryLimit` is higher.
 const ALWAYS_STUCK_DELIVERIES: i32 = 25;

@@ -24,6 +24,7 @@ pub mod details;
 mod detours;
 pub mod discovery;
 mod empty_polls;
+pub mod follow_ups;
 pub mod grants;
 mod guarded;
 mod hand_over;
@@ -42,15 +43,14 @@ pub mod span;
 mod undecryptable;
 mod unfinished;
 mod unordered;
-pub mod waiting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
+use crate::broker::autopilot::batches::Pacing;
 use crate::broker::catalog::groups::{GroupDirectory, Policy};
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::Memory;
@@ -58,9 +58,9 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::reads::Reads;
-use crate::broker::ready::label_feed::Feed;
-use crate::broker::ready::parking::Parking;
-use crate::broker::ready::waiter::LeaseTerms;
+use crate::broker::ready::Feed;
+use crate::broker::ready::LeaseTerms;
+use crate::broker::ready::Parking;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::broker::unordered::Unordered;
@@ -141,7 +141,7 @@ pub struct Deliverer {
     /// Adds granted leases to the lease registry, to speed up their acks.
     pub grants: Grants,
     pub setbacks: details::SetbackReads,
-    pub follow_up_checks: waiting::FollowUpChecks,
+    pub follow_up_checks: follow_ups::FollowUpChecks,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
     /// messages.
     pub skipping: Skipping,

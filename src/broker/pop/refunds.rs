@@ -6,7 +6,7 @@
 use super::Deliverer;
 use super::response::Served;
 use crate::broker::ack::undelivered::Spent;
-use crate::broker::ready::group::Release;
+use crate::broker::ready::Release;
 
 impl Deliverer {
     /// Leaves the tokens of the delivered messages with their leases, because the client may still disconnect. `served` is

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::claim::Claims;
 use super::delivery::{self, Delivered};
+use super::follow_ups::{Deliverable, has_follow_ups};
 use super::response::Served;
 use super::span::ClaimedSpan;
-use super::waiting::{Deliverable, has_follow_ups};
 use super::{Deliverer, PopDelivery, PopRequest, undecryptable};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::reads::Segments;
-use crate::store::pop::leases::LeaseList;
+use crate::store::cursors::claims::leases::LeaseList;
 
 impl Deliverer {
     /// Reads the leased messages and builds the delivery. Returns [`Served::Nothing`] if nothing was leased, or if

@@ -2,7 +2,7 @@
 
 use crate::broker::catalog::queues::Queue;
 use crate::ids::{GroupId, Offset};
-use crate::store::pop::claims::Claimed;
+use crate::store::cursors::claims::general::Claimed;
 use crate::store::unordered::takes::ReceiveTimes;
 
 /// A range of offsets in one partition that a pop has leased.

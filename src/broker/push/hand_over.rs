@@ -14,14 +14,14 @@ use smallvec::SmallVec;
 use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
 use crate::broker::messages::append::GuardedAppend;
 use crate::broker::messages::meter::meter;
+use crate::broker::ready::LeaseTerms;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::hand_over::Reservation;
-use crate::broker::ready::waiter::LeaseTerms;
+use crate::broker::ready::Reservation;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
+use crate::store::cursors::claims::general::Claimed;
 use crate::store::messages::guarded::{GuardedSegment, NewLease};
 use crate::store::messages::shared::{Placement, placement_of};
-use crate::store::pop::claims::Claimed;
 
 /// A lease that a push takes for a waiting pop starts to run before the push commits. If the commit takes longer than
 /// this, or longer than a tenth of the lease duration, the push releases the lease and the pop does not get it.

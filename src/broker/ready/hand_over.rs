@@ -12,7 +12,7 @@ use super::group::{Hold, Readiness};
 use super::waiter::{LeaseTerms, Waiter};
 use super::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::{PartitionId, QueueId};
-use crate::store::pop::claims::Claimed;
+use crate::store::cursors::claims::general::Claimed;
 
 /// A waiting pop that a push has reserved in order to lease new messages to it. Other partitions cannot wake the pop
 /// meanwhile. Dropping this value returns the pop to its position in the wait list.

@@ -7,7 +7,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::waiter::{LeaseTerms, Waiter};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
-use crate::store::pop::claims::Claimed;
+use crate::store::cursors::claims::general::Claimed;
 
 /// Counts and limits long polls, and counts running `autoAck` pops. Clones share the same counters.
 #[derive(Clone, Debug)]

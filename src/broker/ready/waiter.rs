@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::broker::catalog::queues::Queue;
 use crate::ids::GroupId;
-use crate::store::pop::claims::Claimed;
+use crate::store::cursors::claims::general::Claimed;
 
 static TICKETS: AtomicU64 = AtomicU64::new(0);
 

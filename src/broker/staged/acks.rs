@@ -11,12 +11,12 @@ use super::letters::StagedLetters;
 use super::{PollState, StagedWork};
 use crate::broker::ack::last_errors::seal_all;
 use crate::broker::ack::outcome::Change;
-use crate::broker::ack::pacing::Progress;
+use crate::broker::autopilot::batches::Progress;
 use crate::broker::error::BrokerResult;
-use crate::broker::ready::group::Release;
+use crate::broker::ready::Release;
 use crate::broker::statistics::totals::Count;
 use crate::metrics as names;
-use crate::store::ack::last_errors::ErrorWrite;
+use crate::store::cursors::acks::last_errors::ErrorWrite;
 use crate::store::staged::{ROWS_MAX, StagedAck, StagingConnection};
 
 impl StagedWork {

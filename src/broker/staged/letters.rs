@@ -17,7 +17,7 @@ use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::ids::TenantId;
 use crate::store::Store;
-use crate::store::ack::letters::FiledLetter;
+use crate::store::cursors::acks::letters::FiledLetter;
 use crate::store::staged::letters::LETTERS_MAX;
 
 /// A request starts no further page of staged dead letters after this time.

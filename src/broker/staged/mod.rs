@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::ack::pacing::Pacing;
+use crate::broker::autopilot::batches::Pacing;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::Limits;

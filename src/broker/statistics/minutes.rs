@@ -16,8 +16,8 @@ use uuid::Uuid;
 
 use super::counters::Activity;
 use crate::broker::error::BrokerResult;
+use crate::broker::ready::Parking;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::parking::Parking;
 use crate::config::StatisticsConfig;
 use crate::ids::QueueId;
 use crate::process::{self, Usage};

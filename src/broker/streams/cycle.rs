@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::broker::ack::resolve::decision::Effect;
 use crate::ids::{Offset, PartitionId};
-use crate::store::ack::cursors::CursorRow;
+use crate::store::cursors::acks::settlements::CursorRow;
 use crate::store::transaction::LastDelivery;
 
 /// The bytes that each entry of stream state counts in addition to its key and value. Because of this overhead, the

@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::ids::{LeaseId, PartitionId, QueueName, TenantId};
 use crate::metrics as names;
 use crate::store::Store;
-use crate::store::pop::leases::LeaseList;
+use crate::store::cursors::claims::leases::LeaseList;
 use crate::store::streams::claims::{IdleClaim, IdlePartition};
 pub use crate::store::streams::queries::{QuerySummary, Registered, Registration};
 pub use crate::store::streams::reads::{ListedShard, StateFilter, StateRow};

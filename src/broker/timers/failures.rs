@@ -16,7 +16,7 @@ use crate::broker::messages::hash_cache::DedupMemory;
 use crate::ids::{Offset, TIMER_GROUP};
 use crate::metrics as names;
 use crate::store::StoreResult;
-use crate::store::ack::letters::FiledLetter;
+use crate::store::cursors::acks::letters::FiledLetter;
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;

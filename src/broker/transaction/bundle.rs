@@ -22,7 +22,7 @@ use crate::broker::timers::repeat::Repeat;
 use crate::broker::unordered::plan::Plan;
 use crate::broker::{kv, timers};
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, TenantId};
-use crate::store::ack::cursors::CursorRow;
+use crate::store::cursors::acks::settlements::CursorRow;
 use crate::store::messages::partitions::PartitionKey;
 
 /// An ack operation with its consumer group.

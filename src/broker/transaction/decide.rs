@@ -21,8 +21,8 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal};
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::StoreResult;
-use crate::store::ack::cursors::{CursorRow, CursorWrite, HashRow, NotBefore, SpanRead};
-use crate::store::ack::last_errors::{ErrorWrite, LastError};
+use crate::store::cursors::acks::last_errors::{ErrorWrite, LastError};
+use crate::store::cursors::acks::settlements::{CursorRow, CursorWrite, HashRow, NotBefore, SpanRead};
 use crate::store::messages::segments::AppendTx;
 use crate::store::transaction::{CursorMove, CursorRead, LastDelivery};
 

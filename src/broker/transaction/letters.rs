@@ -15,7 +15,7 @@ use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::messages::append::Append;
 use crate::broker::messages::encryption::Encryption;
 use crate::ids::{Offset, PartitionId};
-use crate::store::ack::letters::{FiledLetter, SourceRequest};
+use crate::store::cursors::acks::letters::{FiledLetter, SourceRequest};
 use crate::store::dead_letters::LetterSource;
 use crate::store::error::corrupt;
 use crate::store::{Store, StoreResult};

@@ -42,7 +42,7 @@ use crate::broker::unordered::Unordered;
 use crate::broker::{kv, timers};
 use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
 use crate::pinning;
-use crate::store::ack::cursors::{CursorRow, SpanRequest};
+use crate::store::cursors::acks::settlements::{CursorRow, SpanRequest};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, StoreError};
 use bundle::{AckPart, AckSearchResult, Job, LeaseCheck, PushPart, StoredAt, SubmittedJob, Verdict};

@@ -18,7 +18,7 @@ use crate::broker::ack::{AckItem, PresentedLease, last_errors};
 use crate::broker::concurrency::memory::{Held, Purpose, overloaded};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
-use crate::store::ack::letters::FiledLetter;
+use crate::store::cursors::acks::letters::FiledLetter;
 use crate::store::unordered::changes::{Action, DeliveryChanges};
 use crate::store::unordered::leases::{LeaseRead, LeasedMessage};
 

@@ -21,7 +21,7 @@ use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::reads::Reads;
 use crate::broker::messages::reads::prefetch::PrefetchPlan;
-use crate::broker::ready::group::{CHECK_DELAY_MAX, Hold, Readiness, Release};
+use crate::broker::ready::{CHECK_DELAY_MAX, Hold, Readiness, Release};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::{GroupId, PartitionId};
 use crate::store::catalog::groups::SeedWait;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
 use crate::broker::Broker;
-use crate::broker::admin::dead_letters::{
+use crate::broker::dead_letters::{
     Deletion, Destination, LIST_ROWS_MAX, LetterListing, LetterSelector, ListRequest, ListedLetter, ReplayError,
     ReplayResult, Replayed,
 };

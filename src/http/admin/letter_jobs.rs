@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelection, SAMPLE};
-use crate::broker::admin::letter_jobs::{JobAction, JobId, JobSpec, JobState, LetterJob};
+use crate::broker::dead_letters::bulk::{JobAction, JobId, JobSpec, JobState, LetterJob};
+use crate::broker::dead_letters::causes::{Cause, LetterLine, LetterSelection, SAMPLE};
 use crate::http::admin::dead_letters::{LETTER_ERROR, PARTITION, empty_filter, only_failed_group};
 use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, ApiResult, envelope};

@@ -11,7 +11,7 @@ use super::page::Page;
 use super::queues::choice;
 use super::text::{link, search_box};
 use super::{group_jobs, message};
-use crate::broker::admin::dead_letters::LetterSelector;
+use crate::broker::dead_letters::LetterSelector;
 use crate::broker::jobs::JobState;
 use crate::broker::jobs::search::{JobKind, JobSearch, SCANNED_ROWS_MAX, ScanPosition};
 use crate::broker::problems::DEFAULT_GROUP_LABEL;

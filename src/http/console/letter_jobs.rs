@@ -3,7 +3,7 @@
 use maud::{Html, html};
 
 use super::text::{count, moment, seconds_since};
-use crate::broker::admin::letter_jobs::{JobAction, JobState, LetterJob};
+use crate::broker::dead_letters::bulk::{JobAction, JobState, LetterJob};
 
 /// How long the dead-letter page keeps showing a replay or delete job after it has finished.
 const ENDED_SECONDS: f64 = 3_600.0;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::broker::admin::dead_letters::causes::signature;
+use crate::broker::dead_letters::causes::signature;
 use crate::broker::inspect::QueueFilter;
 use crate::broker::inspect::analytics::{QueuePoint, Window};
 use crate::http::error::{ApiError, ApiResult};

@@ -10,8 +10,8 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, Offset, PartitionId, QueueId};
 use crate::store::Store;
-use crate::store::ack::last_errors::LastError;
-use crate::store::ack::letters::FiledLetter;
+use crate::store::cursors::acks::last_errors::LastError;
+use crate::store::cursors::acks::letters::FiledLetter;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::statement::sql_file;
 use crate::store::transaction::file_letters;

@@ -332,7 +332,7 @@ impl Store {
         .bind(group)
         .bind(name_pattern(text))
         .bind(limit)
-        .bind(crate::store::pop::claims::STUCK_DELIVERIES)
+        .bind(crate::store::cursors::claims::general::STUCK_DELIVERIES)
         .fetch_all(&self.pool)
         .timed("listing partitions")
         .await

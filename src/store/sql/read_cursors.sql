@@ -1,5 +1,5 @@
 -- Reads the cursors that `lock_cursors.sql` has locked, with one row for each name. The joins after `c` are those of
--- `ack/sql/read_span.sql`, which explains them. All leases are judged at `statement_timestamp()`, after the locks.
+-- `cursors/acks/sql/read_span.sql`, which explains them. All leases are judged at `statement_timestamp()`, after the locks.
 --
 --   $1 partition_ids bigint[]     $2 group_names text[]
 SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS has_consumer, c.attempt_start AS delivered_from,

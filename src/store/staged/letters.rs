@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::ack::letters::{FiledLetter, bind_letters};
+use crate::store::cursors::acks::letters::{FiledLetter, bind_letters};
 use crate::store::dead_letters::LetterSource;
 use crate::store::error::{During, StoreResult, Timed};
 

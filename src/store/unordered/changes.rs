@@ -8,9 +8,9 @@ use uuid::Uuid;
 
 use super::DURING;
 use crate::ids::{GroupId, PartitionId};
-use crate::store::ack::advances::OnLocked;
-use crate::store::ack::last_errors::LastError;
-use crate::store::ack::letters::FiledLetter;
+use crate::store::cursors::acks::advances::OnLocked;
+use crate::store::cursors::acks::last_errors::LastError;
+use crate::store::cursors::acks::letters::FiledLetter;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 use crate::store::row_addresses::RowAddress;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::ids::{GroupId, PartitionId};
 use crate::store::Store;
+use crate::store::cursors::claims::general::WINDOW_MESSAGES;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::pop::claims::WINDOW_MESSAGES;
 use crate::store::statement::sql_file;
 
 /// A check reads all deliveries of a cursor that spans at most this many offsets. A wider one can have many dead rows.

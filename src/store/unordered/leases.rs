@@ -8,7 +8,7 @@ use super::DURING;
 use super::changes::DeliveryKey;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::Store;
-use crate::store::ack::advances::{OnLocked, PositionalAdvance};
+use crate::store::cursors::acks::advances::{OnLocked, PositionalAdvance};
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::Span;

@@ -12,10 +12,10 @@ use super::DURING;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::catalog::groups::seed_cursors;
+use crate::store::cursors::claims::general::Claimed;
+use crate::store::cursors::claims::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::partition_pages::descending_page;
-use crate::store::pop::claims::Claimed;
-use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{PositionalRow, positional_row, sql_file};
 
 const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";

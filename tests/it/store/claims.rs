@@ -1,8 +1,8 @@
 //! Claims that no pop should send.
 
 use regent::ids::{GroupId, LeaseId, PartitionId};
+use regent::store::cursors::claims::general::Claim;
 use regent::store::database::pool::{Limits, Pool};
-use regent::store::pop::claims::Claim;
 use regent::store::{Generation, Store, StoreError};
 use serde_json::json;
 use uuid::Uuid;

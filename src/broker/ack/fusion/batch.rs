@@ -7,7 +7,7 @@ use foldhash::HashMap;
 
 use crate::config::FusionConfig;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
-use crate::store::ack::advances::PositionalAdvance;
+use crate::store::cursors::acks::advances::PositionalAdvance;
 
 /// The size limits of one SQL statement that commits a batch of acks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Ack fusion: group commit for acks that complete exactly the batch that was delivered.
 //!
 //! Partitions are divided among *shards*, each of which has a queue of acks. A *flush* is one statement that advances
-//! the cursors for all acks in that queue (`store/ack/advances.rs`). It verifies each lease, and skips locked rows. It
+//! the cursors for all acks in that queue (`store/cursors/acks/advances.rs`). It verifies each lease, and skips locked rows. It
 //! runs on the runtime that owns the database connections, and the acks get their results after it commits.
 //!
 //! **Batching.** An idle shard flushes immediately, so a single ack is not delayed. Acks that arrive during a flush
@@ -37,7 +37,7 @@ use super::item::ReleaseListener;
 use super::meter::AckMeter;
 use crate::broker::concurrency::linger::Linger;
 use crate::spans::{self, SpanOrigin};
-use crate::store::ack::advances::{OnLocked, PositionalAdvance};
+use crate::store::cursors::acks::advances::{OnLocked, PositionalAdvance};
 use crate::store::{Store, StoreError, StoreResult};
 use batch::{AdvanceBatch, Caps, Fused};
 

@@ -8,7 +8,7 @@ use crate::broker::ack::item::Release;
 use crate::broker::ack::registry::threads::Arbiters;
 use crate::ids::{GroupId, Offset, PartitionId};
 use crate::store::Store;
-use crate::store::ack::advances::PositionalAdvance;
+use crate::store::cursors::acks::advances::PositionalAdvance;
 
 /// A message that kills the actor in a way that its supervisor does not notice.
 #[derive(Message)]

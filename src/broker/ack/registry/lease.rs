@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::broker::ack::coverage::{Hit, Miss};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
-use crate::store::ack::advances::PositionalAdvance;
+use crate::store::cursors::acks::advances::PositionalAdvance;
 
 /// How long a lease stays registered after its expiry time. The database's clock decides when a lease expires, and the
 /// broker's clock may differ from it.

@@ -13,7 +13,7 @@ use super::lease::EXPIRY_MARGIN;
 use super::lease_order::LeaseTicket;
 use crate::broker::ack::coverage::{Hit, Miss};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
-use crate::store::ack::advances::PositionalAdvance;
+use crate::store::cursors::acks::advances::PositionalAdvance;
 
 /// The memory use of one registered message, including the spare capacity of its map.
 pub(super) const MESSAGE_BYTES: usize = 64;

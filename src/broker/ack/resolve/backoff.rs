@@ -8,7 +8,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::broker::ack::status::AckDelay;
-use crate::store::ack::cursors::CursorRow;
+use crate::store::cursors::acks::settlements::CursorRow;
 
 /// The largest fraction by which jitter shortens an exponential retry delay. Jitter never lengthens the delay, so
 /// `retryDelayMax` is never exceeded.

@@ -11,8 +11,8 @@ use super::{Settler, Written, settlement_of};
 use crate::broker::ack::item::PresentedLease;
 use crate::broker::messages::headers::only_group;
 use crate::ids::{PartitionId, QueueId};
-use crate::store::ack::cursors::{RowLease, SpanRequest};
-use crate::store::pop::claims::Exhausted;
+use crate::store::cursors::acks::settlements::{RowLease, SpanRequest};
+use crate::store::cursors::claims::general::Exhausted;
 use crate::store::{StoreError, StoreResult};
 
 impl Settler {

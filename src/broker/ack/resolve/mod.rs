@@ -1,7 +1,7 @@
 //! The slow path of acks: reads the cursor, finds the offset of each acked message, decides the outcome, and writes
 //! it. The fast path skips the read, but must produce the same responses and rows (invariant I6).
 //!
-//! No row is locked between the read and the write. Instead, the write is a compare-and-set (`store/ack/cursors.rs`),
+//! No row is locked between the read and the write. Instead, the write is a compare-and-set (`store/cursors/acks/settlements.rs`),
 //! and the ack starts again if any value that it relied on has changed. One statement writes the cursor, the retry
 //! count and any dead letter. Acks of different cursors share these statements (`ack/statements`), and acks of the same
 //! cursor also share the row (`round.rs`).
@@ -28,9 +28,9 @@ use super::statements::Statements;
 use crate::broker::concurrency::keyed_semaphore::{KeyedPermit, KeyedSemaphore};
 use crate::broker::concurrency::memory::Held;
 use crate::ids::{GroupId, Offset, PartitionId};
-use crate::store::ack::cursors::{CursorRow, CursorWrite, Guard, Settlement, SpanRead, SpanRequest};
-use crate::store::ack::last_errors::LastError;
-use crate::store::ack::letters::FiledLetter;
+use crate::store::cursors::acks::last_errors::LastError;
+use crate::store::cursors::acks::letters::FiledLetter;
+use crate::store::cursors::acks::settlements::{CursorRow, CursorWrite, Guard, Settlement, SpanRead, SpanRequest};
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::{StoreError, StoreResult};
 use decision::{AckStatus, AckVerdict, Effect, Location, ResolvedItem, verdict};

@@ -11,7 +11,7 @@ use super::decision::Location;
 use super::resolver::Resolver;
 use crate::broker::ack::item::AckItem;
 use crate::ids::{Offset, TransactionHash};
-use crate::store::ack::cursors::{CursorRow, HashRow, SpanRead};
+use crate::store::cursors::acks::settlements::{CursorRow, HashRow, SpanRead};
 
 /// The transaction ids of the messages at some offsets of one partition. The id at an offset never changes.
 #[derive(Clone, Debug, Default)]

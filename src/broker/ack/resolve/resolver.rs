@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 
 use super::decision::Location;
 use crate::ids::{Offset, TransactionHash};
-use crate::store::ack::cursors::HashRow;
+use crate::store::cursors::acks::settlements::HashRow;
 
 /// Up to this many ids are searched linearly. For more ids, the resolver uses a hash map.
 const LINEAR_WANTED_MAX: usize = 4;

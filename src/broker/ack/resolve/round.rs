@@ -19,7 +19,7 @@ use super::{Settler, Written, error_of, settlement_of};
 use crate::broker::ack::item::{AckError, AckItem, PresentedLease};
 use crate::ids::{GroupId, PartitionId};
 use crate::pinning;
-use crate::store::ack::cursors::{CursorRow, Guard, SpanRead, SpanRequest};
+use crate::store::cursors::acks::settlements::{CursorRow, Guard, SpanRead, SpanRequest};
 use crate::store::{StoreError, StoreResult};
 
 /// How many times a round is attempted before its first ack fails. Each failed attempt means that another writer changed

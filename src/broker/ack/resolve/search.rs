@@ -15,7 +15,9 @@ use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::messages::segment::Frames;
 use crate::ids::{Offset, PartitionId, TransactionHash};
-use crate::store::ack::cursors::{CursorRow, HashRow, OPEN_PAGE_OFFSETS, PAGE_OFFSETS_MAX, SpanRead, torn_hashes};
+use crate::store::cursors::acks::settlements::{
+    CursorRow, HashRow, OPEN_PAGE_OFFSETS, PAGE_OFFSETS_MAX, SpanRead, torn_hashes,
+};
 use crate::store::error::corrupt;
 use crate::store::messages::segments::{SegmentRow, Span};
 use crate::store::{Store, StoreError, StoreResult};

@@ -18,10 +18,10 @@ use crate::broker::concurrency::shared_statement::{Connections, SharedStatement}
 use crate::broker::error::BrokerResult;
 use crate::config::Config;
 use crate::ids::{GroupId, Offset, PartitionId};
-use crate::store::ack::advances::OnLocked;
-use crate::store::ack::cursors::{Settlement, SpanRequest};
-use crate::store::ack::extensions::Extension;
-use crate::store::ack::letters::SourceRequest;
+use crate::store::cursors::acks::advances::OnLocked;
+use crate::store::cursors::acks::extensions::Extension;
+use crate::store::cursors::acks::letters::SourceRequest;
+use crate::store::cursors::acks::settlements::{Settlement, SpanRequest};
 use crate::store::dead_letters::LetterSource;
 use crate::store::unordered::changes::{DeliveryChanges, Obstacle};
 use crate::store::{Store, StoreError, StoreResult};

@@ -1,4 +1,4 @@
-//! The memory and the cache lookups for messages that a claim returns itself (`store/pop/prefetch.rs`).
+//! The memory and the cache lookups for messages that a claim returns itself (`store/cursors/claims/prefetch.rs`).
 //!
 //! Prefetching never waits for memory. Whatever it leaves out is read by a separate statement.
 
@@ -7,8 +7,8 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::messages::meter::meter;
 use crate::ids::PartitionId;
+use crate::store::cursors::claims::prefetch::{BYTES_PER_MESSAGE, BYTES_PER_RANGE, Prefetched};
 use crate::store::messages::segments::Span;
-use crate::store::pop::prefetch::{BYTES_PER_MESSAGE, BYTES_PER_RANGE, Prefetched};
 
 /// A claim that would have to reserve memory for more payload than this returns no messages.
 const STATEMENT_BYTES_MAX: usize = 16 << 20;

@@ -14,7 +14,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::segment::Frame;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, Offset};
-use crate::store::pop::claims::Claimed;
+use crate::store::cursors::claims::general::Claimed;
 use crate::store::unordered::changes::{Action, DeliveryChanges, DeliveryKey};
 use crate::store::unordered::takes::ReceiveTimes;
 

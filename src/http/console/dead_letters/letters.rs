@@ -4,7 +4,7 @@ use maud::{Html, html};
 use uuid::Uuid;
 
 use super::Selection;
-use crate::broker::admin::dead_letters::causes::LetterLine;
+use crate::broker::dead_letters::causes::LetterLine;
 use crate::http::console::frame::PageResult;
 use crate::http::console::problems::{group_name, row_id};
 use crate::http::console::text::{count, escaped, link, moment, replay_of};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use maud::{Html, html};
 
 use super::{Selection, Tally};
-use crate::broker::admin::dead_letters::causes::Cause;
+use crate::broker::dead_letters::causes::Cause;
 use crate::http::console::frame::{PageResult, Visitor};
 use crate::http::console::problems::group_name;
 use crate::http::console::text::counted;

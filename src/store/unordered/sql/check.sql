@@ -1,4 +1,4 @@
--- Finds out when each cursor can next deliver a message, by the rules of `pop/sql/claim.sql`, `queen.take_messages` and
+-- Finds out when each cursor can next deliver a message, by the rules of `queen.plan_claim`, `queen.take_messages` and
 -- `queen.receive_messages`. A time that is too early only costs an empty claim, but one that is too late strands messages.
 -- The pauses and limits of whole groups and blocked suspects are left to the pops. `checks.rs` explains the result.
 --

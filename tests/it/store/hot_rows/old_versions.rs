@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use regent::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use regent::store::Store;
-use regent::store::ack::extensions::Extension;
+use regent::store::cursors::acks::extensions::Extension;
 use regent::store::messages::partition_pages::Unscanned;
 use regent::store::retention::age_lists::{AgeList, Aged};
 use regent::store::statistics::sizes::SizeScan;

@@ -1,4 +1,4 @@
-//! Follows the batches whose size the broker chose. Their acks set the group's next batch size (`pace.rs`), and an
+//! Follows the batches whose size the broker chose. Their acks set the group's next batch size (`batch_size.rs`), and an
 //! ack of a part of such a batch renews its lease.
 //!
 //! A broker learns from the batches that it delivered itself, whose acks the other brokers report (`relay.rs`). Any
@@ -12,13 +12,13 @@ use futures_util::{StreamExt, stream};
 use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
-use super::AckPipeline;
-use super::pace::Pace;
+use super::batch_size::Pace;
 use super::relay::{AckReport, IDS_MAX, Relay, short_id};
-use super::statements::PER_CALLER_MAX;
+use crate::broker::ack::AckPipeline;
+use crate::broker::ack::statements::PER_CALLER_MAX;
 use crate::ids::{GroupId, LeaseId, LeaseScope, TransactionHash, uuid_time_ms};
 use crate::store::Store;
-use crate::store::ack::extensions::Extension;
+use crate::store::cursors::acks::extensions::Extension;
 
 /// Beyond this many unfinished batches, the oldest is forgotten.
 const BATCHES_MAX: usize = 16_384;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 
-use crate::broker::ack::pacing::{Pacing, Progress};
 use crate::broker::ack::statements::PER_CALLER_MAX;
 use crate::broker::ack::statements::requests::PartitionsOf;
 use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
+use crate::broker::autopilot::batches::{Pacing, Progress};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerResult;
@@ -21,9 +21,9 @@ use crate::broker::transaction::{Bundle, Committed, Refusal};
 use crate::broker::unordered::Unordered;
 use crate::ids::{LeaseId, LeaseScope, TenantId};
 use crate::store::Store;
-pub use crate::store::ack::extensions::Extended;
-use crate::store::ack::extensions::Extension;
-use crate::store::pop::leases::LEASE_SECONDS_MAX;
+pub use crate::store::cursors::acks::extensions::Extended;
+use crate::store::cursors::acks::extensions::Extension;
+use crate::store::cursors::claims::leases::LEASE_SECONDS_MAX;
 
 /// How long a lease extension keeps retrying while its cursor is locked. It polls instead of blocking a connection,
 /// because an application that calls `queen.ack` in its own transaction can hold the lock for a long time.

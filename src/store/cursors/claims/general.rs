@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
+use crate::store::cursors::claims::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::error::{During, StoreError, StoreResult, Timed, corrupt};
-use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{Parameters, positional_row, sql_file};
 
 /// Upper estimates of the bytes that one pop and one candidate add to the parameters.
@@ -44,7 +44,7 @@ pub struct Claim {
     pub messages_max: i64,
     /// The maximum number of partitions to take messages from.
     pub partitions_max: i64,
-    /// Lease length in seconds, 1 to [`crate::store::pop::leases::LEASE_SECONDS_MAX`].
+    /// Lease length in seconds, 1 to [`crate::store::cursors::claims::leases::LEASE_SECONDS_MAX`].
     pub lease_seconds: i64,
     /// The queue option `delayedProcessing`. Zero or less disables it.
     pub delay_seconds: i32,

@@ -1,4 +1,4 @@
--- The column `last_error` of cursors and deliveries. src/store/ack/last_errors.rs describes its format.
+-- The column `last_error` of cursors and deliveries. src/store/cursors/acks/last_errors.rs describes its format.
 
 -- Builds a last error. `body` is NULL if the nack had no text.
 CREATE OR REPLACE FUNCTION queen.pack_error(log_offset bigint, is_encrypted boolean, body bytea) RETURNS bytea LANGUAGE sql IMMUTABLE

@@ -1,8 +1,8 @@
 //! The statements of pops. A *claim* leases messages to a pop.
 
 pub mod allowances;
-pub mod claims;
-pub mod first_claims;
+pub mod first;
+pub mod general;
 mod guarded;
 pub mod leases;
 pub mod prefetch;

@@ -1,5 +1,6 @@
 //! Lists, deletes and replays dead letters.
 
+pub mod bulk;
 pub mod causes;
 mod replay;
 
@@ -201,7 +202,7 @@ pub struct DeadLetters {
     store: Store,
     queues: QueueDirectory,
     fusion: PushFusion,
-    pub(super) encryption: Encryption,
+    encryption: Encryption,
     spool: Spool,
     activity: Arc<Activity>,
     memory: Memory,
@@ -226,7 +227,7 @@ impl DeadLetters {
     }
 
     /// The dead letters that applications have committed with `queen.ack`, and that no broker has stored yet.
-    pub(super) fn staged(&self) -> StagedLetters<'_> {
+    fn staged(&self) -> StagedLetters<'_> {
         StagedLetters {
             store: &self.store,
             encryption: &self.encryption,

@@ -7,9 +7,9 @@ use std::sync::LazyLock;
 
 use crate::ids::{LeaseId, Offset, PartitionId};
 use crate::store::Store;
+use crate::store::cursors::claims::general::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
+use crate::store::cursors::claims::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
-use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::row_addresses::{HotRow, RowAddress};
 use crate::store::statement::{Parameters, compact, positional_row, variant};
 

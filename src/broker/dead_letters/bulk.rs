@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::dead_letters::causes::{cause_of, is_chosen};
-use super::dead_letters::{DeadLetters, Destination, LetterSelector, ReplayError, ReplayResult};
+use super::causes::{cause_of, is_chosen};
+use super::{DeadLetters, Destination, LetterSelector, ReplayError, ReplayResult};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::spool::Spool;
 use crate::ids::{QueueName, TenantId};

@@ -8,9 +8,9 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
+use crate::store::cursors::claims::general::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
+use crate::store::cursors::claims::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::error::{StoreResult, Timed};
-use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
-use crate::store::pop::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::statement::{PositionalRow, positional_row, sql_file};
 
 static SQL: LazyLock<ClaimSql> =
