@@ -1,7 +1,11 @@
 //! The fast path of acks: asks the partition's actor whether an ack matches its lease, and commits it without a read.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+use futures_util::future::poll_immediate;
+use smallvec::SmallVec;
 
 use super::Inner;
 use super::coverage::{Hit, Miss};
@@ -14,7 +18,7 @@ use super::registry::lease::{AckedOffsets, Fingerprint};
 use super::registry::partition::AckedIds;
 use super::resolve::Settled;
 use super::status::AckStatus;
-use crate::ids::LeaseId;
+use crate::ids::{LeaseId, PartitionId};
 use crate::store::cursors::acks::advances::OnLocked;
 
 /// The result of trying to apply an ack without reading its cursor. `Resolve` means that the cursor must be read.
@@ -24,6 +28,19 @@ pub enum Fast {
 }
 
 impl Inner {
+    /// Runs the acks of one request. Without this, the first of them would wake its shard and be flushed alone.
+    pub(super) async fn together<T>(&self, partitions: &[PartitionId], acks: impl Future<Output = T>) -> T {
+        let mut acks = pin!(acks);
+        let wakes: SmallVec<_, 8> =
+            partitions.iter().filter_map(|partition| self.registry.as_ref()?.shard(*partition)?.defer_wake()).collect();
+        let finished = poll_immediate(&mut acks).await;
+        drop(wakes);
+        match finished {
+            Some(results) => results,
+            None => acks.await,
+        }
+    }
+
     pub(super) async fn fast(&self, call: &Call, group: &ItemGroup) -> Fast {
         let (registry, lease_id) = match self.eligible(call, group) {
             Ok(found) => found,

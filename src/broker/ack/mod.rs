@@ -170,6 +170,11 @@ impl AckPipeline {
         &self.inner.consumers
     }
 
+    /// Runs acks that call [`AckPipeline::try_fast`] for these partitions, so that they share a flush.
+    pub async fn together<T>(&self, partitions: &[PartitionId], acks: impl Future<Output = T>) -> T {
+        self.inner.together(partitions, acks).await
+    }
+
     /// Tries only the fast path.
     pub async fn try_fast(&self, call: &Call, group: &ItemGroup) -> Fast {
         let started = Instant::now();
@@ -392,10 +397,14 @@ impl Inner {
             run_lane(only).await.into_iter().for_each(&mut store_results);
         } else if !lanes.is_empty() {
             let lanes_max = if self.serial.is_some() { 1 } else { LANES_PER_CALL_MAX };
+            let partitions: Vec<_> = lanes.iter().filter_map(|lane| Some(lane.first()?.partition)).collect();
             let mut lanes = stream::iter(lanes.into_iter().map(run_lane)).buffer_unordered(lanes_max);
-            while let Some(done) = lanes.next().await {
-                done.into_iter().for_each(&mut store_results);
-            }
+            let acks = async {
+                while let Some(done) = lanes.next().await {
+                    done.into_iter().for_each(&mut store_results);
+                }
+            };
+            self.together(&partitions, acks).await;
         }
         let results: Vec<AckItemResult> =
             results.into_iter().map(|a| a.unwrap_or_else(|| AckItemResult::refused(AckError::FlushFailed))).collect();

@@ -45,8 +45,10 @@ impl Unordered {
             }
         }
         plan.lanes.retain(|lane| !lane.is_empty());
+        let partitions: Vec<_> = by_lease.values().flatten().map(|group| group.partition).collect();
         let leases: Vec<_> = by_lease.into_iter().map(|(lease, groups)| self.ack_lease(call, lease, groups)).collect();
-        let settled = stream::iter(leases).buffer_unordered(PER_CALLER_MAX).concat().await;
+        let settled =
+            self.ack.together(&partitions, stream::iter(leases).buffer_unordered(PER_CALLER_MAX).concat()).await;
         self.ack.complete(call, plan, settled).await
     }
 

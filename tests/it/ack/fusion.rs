@@ -127,6 +127,22 @@ fn all_done(results: &[AckResult]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_acks_of_one_request_share_the_flush_of_an_idle_shard() {
+    for ordered in [true, false] {
+        let stand = Stand::with(&[]).await;
+        stand.client.configure("q", json!({ "ordered": ordered })).await;
+        for round in 0..10 {
+            let popped = stand.leased(12 * round..12 * (round + 1)).await;
+            assert!(stand.ack(&popped).await.unwrap().iter().all(|result| result.success));
+        }
+        assert_eq!(stand.metric("regent_ack_flush_rows_sum").await, 120.0, "ordered: {ordered}");
+        // A shard that is still ending its previous flush can take a part of the next request.
+        let flushes = stand.metric("regent_ack_flush_rows_count").await;
+        assert!(flushes <= 13.0, "{flushes} flushes, ordered: {ordered}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_gathers_behind_a_flush_shares_the_next_commits_within_their_caps() {
     // 44 bytes a row.
     let cases = [

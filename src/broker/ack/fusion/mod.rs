@@ -4,9 +4,9 @@
 //! the cursors for all acks in that queue (`store/cursors/acks/advances.rs`). It verifies each lease, and skips locked rows. It
 //! runs on the runtime that owns the database connections, and the acks get their results after it commits.
 //!
-//! **Batching.** An idle shard flushes immediately, so a single ack is not delayed. Acks that arrive during a flush
-//! form the next one. A shard waits for more acks only if its last flush was slow and covered several leases
-//! ([`Linger`]).
+//! **Batching.** An idle shard flushes as soon as it has the acks of one request ([`DeferredWake`]). Acks that arrive
+//! during a flush form the next one. A shard waits for more acks only if its last flush was slow and covered several
+//! leases ([`Linger`]).
 //!
 //! **Backpressure.** An ack must first reserve a place in the shard's queue ([`FlushPermit`]), so the queue never
 //! overflows. It holds no connection or lock while it waits for a place, and keeps the place until it has a result.
@@ -156,9 +156,15 @@ impl AckShard {
     }
 
     fn wake(self: &Arc<AckShard>) {
-        if self.awake.swap(true, Ordering::AcqRel) {
-            return;
-        }
+        drop(self.defer_wake());
+    }
+
+    /// Takes over the duty to wake the actor. Returns `None` if the actor is awake, or another caller has that duty.
+    pub(super) fn defer_wake(self: &Arc<AckShard>) -> Option<DeferredWake<'_>> {
+        (!self.awake.swap(true, Ordering::AcqRel)).then(|| DeferredWake(self))
+    }
+
+    fn send_wake(self: &Arc<AckShard>) {
         let mut actor = self.actor.lock();
         let is_sent = actor.as_ref().is_some_and(|actor| actor.try_send(Wake).is_ok());
         if !is_sent {
@@ -182,6 +188,16 @@ impl AckShard {
         }
         self.permits.close();
         *self.actor.lock() = None;
+    }
+}
+
+/// Wakes an idle shard when it is dropped. The shard's actor shares a thread with its partitions' actors, so it runs after
+/// they have queued the acks that were sent to them meanwhile. Never hold it across a wait.
+pub(super) struct DeferredWake<'a>(&'a Arc<AckShard>);
+
+impl Drop for DeferredWake<'_> {
+    fn drop(&mut self) {
+        self.0.send_wake();
     }
 }
 
