@@ -1,7 +1,7 @@
 import { afterMicrotasks, clock } from "./clock.js";
 
 /** While calls have company, a request starts this long after the previous one. */
-const PERIOD_MS = 6;
+const PERIOD_MS = 8;
 /** One burst must not look like a steady stream. */
 const ARRIVALS_MAX = 3;
 /** The mean number of calls that arrive during a request, at which the waits begin and end. */

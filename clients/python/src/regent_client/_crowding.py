@@ -4,7 +4,7 @@ import math
 from contextvars import ContextVar
 
 # In a crowded line, a request starts this long after the previous one.
-PERIOD_SECONDS = 0.006
+PERIOD_SECONDS = 0.008
 # A line is crowded from one mean number of pushes that arrive during a request, and until the other.
 CROWDED_FROM, CROWDED_UNTIL = 1.5, 0.75
 # A single burst counts as this many pushes at most.
