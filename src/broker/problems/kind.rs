@@ -11,7 +11,7 @@ use crate::store::problems::checks::Expiry;
 
 pub const DEFAULT_GROUP_LABEL: &str = "(default group)";
 
-/// A new kind also needs an entry in `metrics::PROBLEM_KINDS`, in `docs/operate/monitoring.md` and in `tests/problems/cases.py`.
+/// A new kind also needs an entry in `metrics::PROBLEM_KINDS`, in `docs/runbooks.md` and in `tests/problems/cases.py`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Kind {

@@ -87,11 +87,11 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     ),
     (
         &["PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"],
-        "These and libpq's other [security variables](../operate/connecting.md#tls) supply what `--database-url` leaves out. They also apply with `--pg-host`.",
+        "These and libpq's other [security variables](../operate/database.md#tls) supply what `--database-url` leaves out. They also apply with `--pg-host`.",
     ),
     (
         &["PGSERVICEFILE", "PGSYSCONFDIR"],
-        "Where to find the [connection service file](../operate/connecting.md), as in psql.",
+        "Where to find the [connection service file](../operate/database.md#connecting), as in psql.",
     ),
     (
         &["SSL_CERT_FILE", "SSL_CERT_DIR"],

@@ -1,4 +1,4 @@
-//! A broker whose role has only the privileges that `docs/operate/postgresql.md` lists.
+//! A broker whose role has only the privileges that `docs/operate/database.md` lists.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
