@@ -3,7 +3,7 @@
 -- docs/reference/sql.md describes those that applications may call.
 --
 -- The tables log_partitions, log_consumers, kv and timers have no unique indexes, because those are slow beside a long transaction.
--- Locks and the trigger reject_duplicate_keys keep their rows unique. docs/internals/decisions/one-index.md explains the indexes on
+-- Locks and the trigger reject_duplicate_keys keep their rows unique. docs/internals/decisions/storage.md explains the indexes on
 -- GREATEST.
 --
 -- Generated from a migrated database and docs/schema/descriptions.ini. Do not edit; run `make docs`.

@@ -80,7 +80,7 @@
 //!   PostgreSQL scan the table first.
 //! - If the key has columns from two lists, look the row up in a `LATERAL (... OFFSET 0)` subquery.
 //!
-//! **Make each condition fit exactly one index** (`docs/internals/decisions/one-index.md`). Write a comparison that is
+//! **Make each condition fit exactly one index** (`docs/internals/decisions/storage.md`). Write a comparison that is
 //! only a filter as `(tenant = $1) IS TRUE`, which no index can serve, and an optional filter by name with
 //! `optional_name!`. Use `= ANY` only on the first column of an index, because the planner may skip it on a later one.
 //!
@@ -159,7 +159,7 @@ use survey::Survey;
 /// `$column` must be the last column of the index.
 ///
 /// A long transaction makes PostgreSQL keep the dead versions of frequently updated rows, and a lookup with `=` reads
-/// them all. A backward scan usually finds the live version first (docs/internals/decisions/old-row-versions.md).
+/// them all. A backward scan usually finds the live version first (docs/internals/decisions/storage.md).
 macro_rules! newest {
     ($column:literal, $value:literal) => {
         concat!(" ", $column, " BETWEEN ", $value, " AND ", $value, " ORDER BY ", $column, " DESC LIMIT 1 ")

@@ -5,7 +5,7 @@
 //!
 //! A lookup reads a name's row versions from newest to oldest, and stops at the first visible one. If the name was
 //! deleted, none is visible, and the lookup would read them all. While vacuum is blocked, deletions are therefore
-//! recorded in `queen.deleted_names`, which tells lookups where to stop (`docs/internals/decisions/old-row-versions.md`).
+//! recorded in `queen.deleted_names`, which tells lookups where to stop (`docs/internals/decisions/storage.md`).
 //!
 //! The stopping point is `row_id`, a sequence number at the end of each row's index key. The table is emptied once
 //! vacuum can work again.

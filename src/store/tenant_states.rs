@@ -1,4 +1,4 @@
-//! The states of tenants that are being imported or moved to another cell (docs/internals/decisions/moving-tenants.md). A tenant
+//! The states of tenants that are being imported or moved to another cell (docs/internals/decisions/administration.md). A tenant
 //! without a state is served normally.
 //!
 //! The row of a tenant's state comes first in the lock order.

@@ -10,7 +10,7 @@
 //!   Concurrent acks share the reads and the commit ([`statements`]).
 //!
 //! After the commit, the broker wakes the pops that wait for the partition. Switching off the lease registry or fusion
-//! does not change any response (invariant I6). See `docs/internals/decisions/ack-pipeline.md` for the reasons behind this design.
+//! does not change any response (invariant I6). See `docs/internals/decisions/delivery.md` for the reasons behind this design.
 
 mod automatic;
 pub mod coverage;

@@ -1,4 +1,4 @@
-//! Watches the database's clock, and repairs the stored times after it has stepped back (`docs/internals/decisions/wrong-clock.md`).
+//! Watches the database's clock, and repairs the stored times after it has stepped back (`docs/internals/decisions/failures.md`).
 //!
 //! Every broker reads the clock. The one that saves a reading also runs the repair that is due at that time.
 

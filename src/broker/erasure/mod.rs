@@ -1,4 +1,4 @@
-//! Erases a partition, empties a queue, or removes one message (`docs/internals/decisions/erasure.md`).
+//! Erases a partition, empties a queue, or removes one message (`docs/internals/decisions/administration.md`).
 //!
 //! The request runs the steps of an erasure itself. If it runs out of time or its broker dies, a background task on any
 //! broker runs the rest.

@@ -1,4 +1,4 @@
-//! The broker's side of the SQS protocol (`docs/internals/decisions/receipts.md`). `http/sqs` decodes the requests.
+//! The broker's side of the SQS protocol (`docs/internals/decisions/jobs.md`). `http/sqs` decodes the requests.
 //!
 //! An SQS queue is an unordered queue with a profile. A plain send is a push, and a receive is a pop with
 //! `ReceiveRules`. A received message is hidden for a visibility timeout, and is deleted by its receipt.

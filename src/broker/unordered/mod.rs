@@ -1,4 +1,4 @@
-//! Delivery from queues with `ordered: false`, where each message has its own lease (`docs/internals/decisions/unordered-queues.md`).
+//! Delivery from queues with `ordered: false`, where each message has its own lease (`docs/internals/decisions/jobs.md`).
 //!
 //! - [`takes`] leases messages. Concurrent pops of a group share one statement.
 //! - `acks.rs` handles ack requests. Completed acks that the partition's actor recognises go to ack fusion.

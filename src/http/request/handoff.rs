@@ -1,4 +1,4 @@
-//! Detaches waiting long polls from their HTTP state to save memory. See `docs/internals/decisions/http-connections.md`.
+//! Detaches waiting long polls from their HTTP state to save memory. See `docs/internals/decisions/failures.md`.
 //!
 //! A pop that waits inside hyper and axum holds about 24 KB of buffers and futures, which adds up with 100,000
 //! consumers. After a short wait (100 ms by default), the handler therefore puts the [`PopCall`] into the connection's

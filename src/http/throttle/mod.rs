@@ -3,7 +3,7 @@
 //!
 //! Behind a gateway, correct and faulty programs can look like one client. A throttled client's routine requests
 //! therefore run at full speed. Only administrative requests, and large requests on new connections, are paced. See
-//! `docs/internals/decisions/throttle.md`.
+//! `docs/internals/decisions/failures.md`.
 
 pub mod clients;
 mod pacer;

@@ -1,5 +1,5 @@
 //! Records readings of the database's clock, and repairs the times that were stored while it was ahead
-//! (`docs/internals/decisions/wrong-clock.md`).
+//! (`docs/internals/decisions/failures.md`).
 
 pub mod future_times;
 pub mod keys;

@@ -1,5 +1,5 @@
 //! The connection pool. **Every wait for PostgreSQL has a client-side timeout**, because a server whose host is down or
-//! unreachable neither responds nor closes its connections (`docs/internals/decisions/connection-pool.md`).
+//! unreachable neither responds nor closes its connections (`docs/internals/decisions/failures.md`).
 //!
 //! - A caller waits up to [`Limits::checkout`] for a connection, and slightly longer than [`Limits::statement`] for the
 //!   result of a statement (`connection.rs`).

@@ -1,4 +1,4 @@
-//! Erases a partition or empties a queue, in short transactions that any broker can run (`docs/internals/decisions/erasure.md`).
+//! Erases a partition or empties a queue, in short transactions that any broker can run (`docs/internals/decisions/administration.md`).
 //!
 //! A row of `queen.erasures` holds the cutoff and the progress. Each step locks that row first.
 

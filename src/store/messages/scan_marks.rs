@@ -1,4 +1,4 @@
-//! Scan marks, which let a scan skip the partitions that a group had consumed at its last scan (`docs/internals/decisions/ready-scans.md`).
+//! Scan marks, which let a scan skip the partitions that a group had consumed at its last scan (`docs/internals/decisions/waiting.md`).
 //!
 //! A mark states that the group has no unread messages in any partition, except in those that the mark lists, and in
 //! those whose row was written by a transaction at or after the mark's *horizon*. It holds while its *basis* is

@@ -1,5 +1,5 @@
 //! Age lists let retention find expired data without scanning all partitions. Each is a row of `queen.log_age_lists`
-//! that names partitions of one queue whose oldest data has about the same age (`docs/internals/decisions/retention.md`).
+//! that names partitions of one queue whose oldest data has about the same age (`docs/internals/decisions/storage.md`).
 //!
 //! Every non-empty partition is in at least one list. Pushes and retention maintain this while they hold the
 //! partition's lock. A list never gains members after it is inserted. Lists are always locked with `SKIP LOCKED`, so

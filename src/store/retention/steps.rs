@@ -1,7 +1,7 @@
 //! Finds the queues that are due for retention, and deletes their expired data in short statements, called steps.
 //!
 //! `queen.retention_queues` stores the earliest time at which each queue can have expired data, and
-//! `queen.log_age_lists` names the affected partitions (`docs/internals/decisions/retention.md`).
+//! `queen.log_age_lists` names the affected partitions (`docs/internals/decisions/storage.md`).
 //!
 //! Pushes must wait while a step has their partition locked, so a step locks only after it has found the expired rows,
 //! and commits asynchronously in the same round trip. A deletion that is lost in a database crash is simply repeated.

@@ -1,4 +1,4 @@
-//! The SQL of unordered queues (`docs/internals/decisions/unordered-queues.md`).
+//! The SQL of unordered queues (`docs/internals/decisions/jobs.md`).
 //!
 //! `queen.deliveries` has one row for each message that a group has received and not finished. A message is finished if
 //! its offset is at most the cursor's `handed_out` and it has no row. Reports and retention learn that through

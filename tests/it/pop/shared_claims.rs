@@ -1,4 +1,4 @@
-//! Claims that share statements, and deliveries from memory, under what disturbs them (`docs/internals/decisions/claims-and-reads.md`).
+//! Claims that share statements, and deliveries from memory, under what disturbs them (`docs/internals/decisions/delivery.md`).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The steps of moving a tenant from one cell to another (docs/internals/decisions/moving-tenants.md).
+//! The steps of moving a tenant from one cell to another (docs/internals/decisions/administration.md).
 //!
 //! At the end of a move, the source cell pauses the tenant's writes while the last changes are copied. The code calls
 //! this pause a *hold*. The final copy must include every accepted write, so the source cell first waits for:

@@ -1,4 +1,4 @@
--- Keeps partitions and cursors unique without a unique index (docs/internals/decisions/uniqueness.md).
+-- Keeps partitions and cursors unique without a unique index (docs/internals/decisions/storage.md).
 --
 -- The locks are rows of queen.key_locks. An insertion into its unique index waits for any open transaction that has inserted the same
 -- value, even if that transaction has deleted its row again. The functions are volatile, so under READ COMMITTED their last statement sees

@@ -1,4 +1,4 @@
--- The age of rows that were written while the clock was ahead (docs/internals/decisions/wrong-clock.md).
+-- The age of rows that were written while the clock was ahead (docs/internals/decisions/failures.md).
 
 -- Returns the full id of the transaction that wrote a visible row. A frozen row keeps its 32-bit xmin, so the distance to it is taken
 -- modulo 2^32, from an id that is newer than every visible row.

@@ -1,4 +1,4 @@
--- The age of rows that were written while the clock was behind (docs/internals/decisions/wrong-clock.md).
+-- The age of rows that were written while the clock was behind (docs/internals/decisions/failures.md).
 --
 -- Such a row has the same date as one that really is old, so its transaction id must tell them apart. While the clock may be behind, every
 -- gap of over five seconds between two readings may be its correction, and is not added to the age of the rows written since the step back.

@@ -1,4 +1,4 @@
-//! TLS to PostgreSQL (`docs/internals/decisions/database-tls.md`). This file decides from the settings whether a connection is
+//! TLS to PostgreSQL (`docs/internals/decisions/failures.md`). This file decides from the settings whether a connection is
 //! encrypted, and how strictly the server's certificate is checked. OpenSSL handles every TLS connection, and
 //! `relay.rs` forwards its data to and from sqlx.
 

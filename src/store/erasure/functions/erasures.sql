@@ -1,4 +1,4 @@
--- Records erasures and runs them in steps (docs/internals/decisions/erasure.md).
+-- Records erasures and runs them in steps (docs/internals/decisions/administration.md).
 
 -- Records an erasure, and deletes rows of erasures that are no longer needed.
 CREATE OR REPLACE FUNCTION queen.begin_erasure(erasure uuid, owner uuid, queue_key text, partition_key text, message_key text)

@@ -1,4 +1,4 @@
--- Stops the writes of a tenant that is being imported or moved (docs/internals/decisions/moving-tenants.md).
+-- Stops the writes of a tenant that is being imported or moved (docs/internals/decisions/administration.md).
 
 -- Raises unless a broker may write a tenant's rows. Returns true if the tenant is fenced and an import or purge is writing.
 CREATE OR REPLACE FUNCTION queen.check_tenant(tenant uuid, is_deletion boolean) RETURNS boolean

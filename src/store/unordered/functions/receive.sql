@@ -1,4 +1,4 @@
--- Receives with a visibility timeout, which the SQS protocol uses (docs/internals/decisions/receipts.md). receive_messages is followed by its own steps,
+-- Receives with a visibility timeout, which the SQS protocol uses (docs/internals/decisions/jobs.md). receive_messages is followed by its own steps,
 -- and leasing.sql has those that it shares with pops.
 
 -- Hides messages for a visibility timeout, for many receives at once. Like take_messages, with these differences:
