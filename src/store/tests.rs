@@ -14,7 +14,8 @@ use super::statement::{compact, variant};
 /// The text of every `.sql` file, by its name without the extension.
 fn files() -> BTreeMap<String, String> {
     let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store");
-    let entries = [".", "ack", "messages", "pop"].map(|module| store.join(module).join("sql").read_dir().unwrap());
+    let entries = [".", "cursors/acks", "cursors/claims", "messages"]
+        .map(|module| store.join(module).join("sql").read_dir().unwrap());
     let paths = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
     paths
         .map(|path| (path.file_stem().unwrap().display().to_string(), std::fs::read_to_string(path).unwrap()))
@@ -70,7 +71,6 @@ fn copies_of_shared_fragments_are_current() {
     assert_copied(&["insert_segments", "append"], partition_created_at!());
     assert_copied(&["advance"], clear_finished_attempt!("c.batch_end"));
     assert_copied(&["read_partitions"], first_since!("u.since"));
-    assert_copied(&["settle"], &clear_finished_attempt!("u.new_committed").replace(", attempt_end", ",…attempt_end"));
 }
 
 #[test]

@@ -4,13 +4,13 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use sqlx::Row;
 use sqlx::postgres::PgRow;
+use sqlx::{FromRow, Row};
 
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
 use crate::store::Connection;
 use crate::store::cursors::acks::letters::{FiledLetter, bind_letters};
-use crate::store::cursors::acks::settlements::{CursorWrite, SpanRead, decode_span};
+use crate::store::cursors::acks::settlements::{CursorWrite, SpanRead, bind_writes, decode_span};
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTx;
@@ -142,42 +142,17 @@ impl AppendTx {
 
     /// Writes the new values of cursors that this transaction has locked.
     pub async fn move_cursors(&mut self, moves: &[CursorMove]) -> StoreResult<()> {
-        let (moved, xid): (i64, String) = sqlx::query_as(concat!(
-            "WITH moved AS ( \
-               UPDATE queen.log_consumers c SET committed = n.committed, \
-                 total_consumed = c.total_consumed + (n.committed - c.committed), batch_retry_count = n.retries, \
-                 attempts = CASE WHEN c.attempt_end > n.committed THEN CASE WHEN NOT n.is_next_unstarted THEN c.attempts \
-                   WHEN c.attempt_start > n.committed THEN greatest(c.attempts - 1, 0) ELSE 0 END END, \
-                 attempt_start = CASE WHEN c.attempt_end > n.committed \
-                   THEN greatest(c.attempt_start, CASE WHEN n.is_next_unstarted THEN n.committed + 1 END) END, \
-                 attempt_end = CASE WHEN c.attempt_end > n.committed THEN c.attempt_end END, \
-                 batch_end = CASE WHEN n.release THEN NULL ELSE c.batch_end END, \
-                 released_end = greatest(c.released_end, CASE WHEN n.release AND c.batch_end > n.committed THEN c.batch_end END), \
-                 last_error = CASE WHEN n.committed = c.committed THEN c.last_error END, \
-                 worker_id = CASE WHEN n.release THEN NULL ELSE c.worker_id END, \
-                 lease_expires_at = CASE WHEN n.release THEN NULL ELSE c.lease_expires_at END, \
-                 lease_acquired_at = CASE WHEN n.held > 0 THEN statement_timestamp() \
-                   WHEN n.release AND c.not_before IS NULL THEN NULL ELSE c.lease_acquired_at END, \
-                 not_before = CASE WHEN n.held IS NULL THEN c.not_before \
-                   WHEN n.held > 0 THEN statement_timestamp() + make_interval(secs => n.held) END \
-               FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[], $5::boolean[], $6::float8[], $7::boolean[]) \
-                 AS n (partition_id, group_id, committed, retries, release, held, is_next_unstarted), \
-                 LATERAL (SELECT ctid AS place FROM queen.log_consumers WHERE partition_id = n.partition_id AND",
+        let query = sqlx::query(concat!(
+            "SELECT count(*), pg_current_xact_id()::text FROM queen.write_cursors(ARRAY ( \
+               SELECT (SELECT ctid FROM queen.log_consumers WHERE partition_id = n.partition_id AND",
             newest!("group_id", "n.group_id"),
-            ") l \
-               WHERE c.ctid = l.place RETURNING 1) \
-             SELECT count(*), pg_current_xact_id()::text FROM moved",
+            ") FROM unnest($1::bigint[], $2::int[]) AS n (partition_id, group_id)), $3, $4, $5, $6, $7, $8)",
         ))
         .bind(moves.iter().map(|m| m.partition.0).collect::<Vec<_>>())
-        .bind(moves.iter().map(|m| m.group.0).collect::<Vec<_>>())
-        .bind(moves.iter().map(|m| m.write.committed.0).collect::<Vec<_>>())
-        .bind(moves.iter().map(|m| m.write.retry_count).collect::<Vec<_>>())
-        .bind(moves.iter().map(|m| m.write.release).collect::<Vec<_>>())
-        .bind(moves.iter().map(|m| m.write.not_before.seconds()).collect::<Vec<_>>())
-        .bind(moves.iter().map(|m| m.write.is_next_unstarted).collect::<Vec<_>>())
-        .fetch_one(&mut *self.tx)
-        .timed("moving cursors")
-        .await?;
+        .bind(moves.iter().map(|m| m.group.0).collect::<Vec<_>>());
+        let query = bind_writes(query, moves.iter().map(|m| (&m.write, None)));
+        let query = query.try_map(|row| <(i64, String)>::from_row(&row));
+        let (moved, xid) = query.fetch_one(&mut *self.tx).timed("moving cursors").await?;
         self.xid = xid.parse().ok();
         if moved != moves.len() as i64 {
             return Err(corrupt("log_consumers", format!("{moved} of {} cursors moved", moves.len())));

@@ -57,7 +57,7 @@ async fn a_role_pushes_or_acknowledges_as_it_was_granted() {
         "SELECT queen.ack_offsets('{}', '{}', '{}')",
         "SELECT * FROM queen.staged_messages",
         "SELECT queen.push_with_options('q', NULL, '{1}', NULL, '{}')",
-        "SELECT queen.move_cursor(1, 1, 1, 0, true, false, NULL)",
+        "SELECT queen.move_cursors('{}', '{}', '{}')",
         &to_itself,
     ] {
         assert_eq!(role.refused(sql).await, denied, "{sql}");

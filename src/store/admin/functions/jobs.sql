@@ -111,14 +111,12 @@ BEGIN
         keeps_rest := takes_batch AND c.worker_id IN (lease, taken_lease) AND c.batch_end - target > (
             SELECT count(*) FROM queen.group_replays
             WHERE partition_id = part AND log_offset BETWEEN target + 1 AND c.batch_end AND group_name <> reader_name);
-        UPDATE queen.log_consumers SET committed = target, total_consumed = total_consumed + (target - committed), batch_retry_count = 0,
-            attempts = CASE WHEN attempt_end > target THEN attempts END, attempt_start = CASE WHEN attempt_end > target THEN attempt_start END,
-            attempt_end = CASE WHEN attempt_end > target THEN attempt_end END, last_error = NULL,
-            released_end = greatest(released_end, batch_end),
-            batch_end = CASE WHEN keeps_rest THEN batch_end END, worker_id = CASE WHEN keeps_rest THEN taken_lease END,
-            lease_expires_at = CASE WHEN keeps_rest THEN at + interval '1 minute' END,
-            lease_acquired_at = CASE WHEN keeps_rest THEN at END, not_before = NULL
-        WHERE ctid = c.ctid;
+        IF keeps_rest THEN
+            UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end), worker_id = taken_lease,
+                lease_expires_at = at + interval '1 minute', lease_acquired_at = at
+            WHERE ctid = c.ctid RETURNING ctid INTO c.ctid;
+        END IF;
+        PERFORM queen.write_cursors(ARRAY[c.ctid], ARRAY[target], '{0}', ARRAY[keeps_rest IS NOT TRUE], '{0}');
     -- An expired lease that was partly acknowledged cannot exhaust maxDeliveries. It stays, and the next claim counts it.
     ELSIF c.worker_id IS NULL OR c.lease_expires_at > at OR c.attempt_start > c.committed AND NOT queen.is_auto_ack_lease(c.worker_id) THEN
         UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end),

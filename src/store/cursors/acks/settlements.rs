@@ -10,7 +10,9 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use sqlx::postgres::PgRow;
+use sqlx::Postgres;
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::query::Query;
 use uuid::Uuid;
 
 use super::advances::OnLocked;
@@ -155,7 +157,7 @@ pub enum NotBefore {
 
 impl NotBefore {
     /// The SQL parameter: the delay in seconds, or `NULL` to keep the stored value.
-    pub(in crate::store) fn seconds(self) -> Option<f64> {
+    fn seconds(self) -> Option<f64> {
         match self {
             NotBefore::Keep => None,
             NotBefore::Clear => Some(0.0),
@@ -177,6 +179,21 @@ pub struct CursorWrite {
     pub not_before: NotBefore,
     /// Whether this delivery is left out of the attempts of the message after `committed`.
     pub is_next_unstarted: bool,
+}
+
+/// Appends the six arrays that follow the addresses among the parameters of `queen.write_cursors`.
+pub(in crate::store) fn bind_writes<'q, 'w>(
+    query: Query<'q, Postgres, PgArguments>,
+    writes: impl Iterator<Item = (&'w CursorWrite, Option<&'w LastError>)> + Clone,
+) -> Query<'q, Postgres, PgArguments> {
+    let each = || writes.clone().map(|(write, _)| write);
+    query
+        .bind(each().map(|write| write.committed.0).collect::<Vec<_>>())
+        .bind(each().map(|write| write.retry_count).collect::<Vec<_>>())
+        .bind(each().map(|write| write.release).collect::<Vec<_>>())
+        .bind(each().map(|write| write.not_before.seconds()).collect::<Vec<_>>())
+        .bind(writes.clone().map(|(_, error)| error.map(LastError::pack)).collect::<Vec<_>>())
+        .bind(each().map(|write| write.is_next_unstarted).collect::<Vec<_>>())
 }
 
 /// Names a cursor to read. Its hashes are read only if the cursor admits `lease`.
@@ -291,25 +308,18 @@ impl Store {
     /// Use [`OnLocked::Wait`] only for a single cursor. Without it, the cursors of a moving tenant are skipped too.
     pub async fn settle(&self, rows: &[Arc<Settlement>], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
         let letters: Vec<&FiledLetter> = rows.iter().filter_map(|row| row.letter.as_ref()).collect();
-        let has_failures =
-            !letters.is_empty() || rows.iter().any(|row| row.error.is_some() || row.write.is_next_unstarted);
-        let mut query = sqlx::query(settle_sql(on_locked == OnLocked::Wait, has_failures))
+        let query = sqlx::query(settle_sql(on_locked == OnLocked::Wait, !letters.is_empty()))
             .bind(rows.iter().map(|row| row.guard.partition.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.group.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.committed.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.retry_count).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.batch_end.map(|end| end.0)).collect::<Vec<_>>())
             .bind(rows.iter().map(|row| row.guard.lease.map(|lease| lease.lease_id.0)).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.guard.lease.is_some_and(|lease| lease.live)).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.write.committed.0).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.write.retry_count).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.write.release).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.write.not_before.seconds()).collect::<Vec<_>>());
-        if has_failures {
+            .bind(rows.iter().map(|row| row.guard.lease.is_some_and(|lease| lease.live)).collect::<Vec<_>>());
+        let mut query = bind_writes(query, rows.iter().map(|row| (&row.write, row.error.as_ref())));
+        if !letters.is_empty() {
             let ids: Vec<_> = rows.iter().map(|row| row.letter.as_ref().map(|filed| filed.letter.id)).collect();
-            let errors: Vec<_> = rows.iter().map(|row| row.error.as_ref().map(LastError::pack)).collect();
-            let unstarted: Vec<_> = rows.iter().map(|row| row.write.is_next_unstarted).collect();
-            query = bind_letters(query.bind(ids), &letters).bind(errors).bind(unstarted);
+            query = bind_letters(query.bind(ids), &letters);
         }
         let settled = query.fetch_all(&self.pool).timed("ack").await?;
         let settled = by_ordinal(settled, rows.len(), |_| Ok(())).during("ack")?;

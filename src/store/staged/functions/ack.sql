@@ -9,7 +9,8 @@ DECLARE
     partitions bigint[] := queen.lease_partitions(lease_id);
     owner uuid := coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.tenant_without_entry());
     held record;
-    leased int := 0;
+    addresses tid[] := '{}';
+    targets bigint[];
     completed bigint := 0;
     ended bigint[];
 BEGIN
@@ -24,7 +25,7 @@ BEGIN
         SELECT c.* FROM (SELECT p.id, queen.leased_group(p.id, lease_id::uuid) AS group_id FROM unnest(partitions) AS p (id)
                          GROUP BY p.id ORDER BY p.id) u
         CROSS JOIN LATERAL (
-            SELECT c.partition_id, c.group_id, c.committed, c.batch_end, c.lease_expires_at FROM queen.log_consumers c
+            SELECT c.ctid AS address, c.partition_id, c.group_id, c.committed, c.batch_end, c.lease_expires_at FROM queen.log_consumers c
             WHERE c.partition_id = u.id AND c.group_id BETWEEN u.group_id AND u.group_id AND c.worker_id = lease_id::uuid
               AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = c.group_id) = owner
             ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c) c
@@ -33,15 +34,17 @@ BEGIN
         IF held.lease_expires_at <= clock_timestamp() THEN
             PERFORM queen.refuse_lease();
         END IF;
-        leased := leased + 1;
+        addresses := addresses || held.address;
+        targets := targets || held.batch_end;
         completed := completed + held.batch_end - held.committed;
         IF held.batch_end > held.committed + 1 THEN
             completed := completed - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end));
         END IF;
-        -- This comes last, because queen.hidden_offsets reads the lease.
-        PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
     END LOOP;
-    IF leased < cardinality(partitions) THEN
+    IF targets IS NOT NULL THEN
+        PERFORM queen.move_cursors(addresses, targets, array_fill(true, ARRAY[cardinality(addresses)]));
+    END IF;
+    IF cardinality(addresses) < cardinality(partitions) THEN
         -- If this transaction ended the lease on no partition, it repeats one that has already committed.
         ended := ARRAY(SELECT a.partition_id FROM queen.staged_acks a
                        WHERE a.writer = (SELECT pg_current_xact_id()) AND a.worker_id = lease_id::uuid AND a.is_over);

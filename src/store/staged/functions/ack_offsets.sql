@@ -52,7 +52,7 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.complete_offsets FROM PUBLIC;
 
--- Moves each cursor to the highest of its offsets, as queen.move_cursor does for one.
+-- Moves each cursor to the highest of its offsets.
 CREATE OR REPLACE FUNCTION queen.complete_cursors(owner uuid, leases uuid[], partitions bigint[], offsets bigint[])
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -69,13 +69,14 @@ BEGIN
     owned AS MATERIALIZED (
         SELECT g.id, g.conflation FROM queen.consumer_groups g
         WHERE g.id = ANY (ARRAY(SELECT DISTINCT reader FROM wanted)) AND (SELECT tenant FROM queen.queues WHERE id = g.queue_id) = owner)
-    SELECT array_agg(c.place) AS places, array_agg(w.high) AS targets, bool_and(c.place IS NOT NULL) AS is_leased,
+    SELECT array_agg(c.place) AS places, array_agg(w.high) AS targets, array_agg(w.high >= c.batch_end) AS releases,
+           array_agg(w.lease) AS lease_ids, array_agg(w.partition) AS partition_ids, bool_and(c.place IS NOT NULL) AS is_leased,
            min(c.lease_expires_at) AS expires_at, bool_or(w.low <= c.committed) AS is_repeat,
            -- A conflating lease delivered only its last message.
            min(CASE WHEN w.high > c.batch_end THEN w.high
                     WHEN w.low < c.batch_end AND w.reader IN (SELECT id FROM owned WHERE conflation) THEN w.low END) AS unknown_offset
     INTO held
-    -- Cursors are locked in the global lock order. The index is read backwards for the same reason as in queen.move_cursor.
+    -- Cursors are locked in the global lock order. The index is read backwards for the same reason as in queen.ack_message.
     FROM (SELECT * FROM wanted ORDER BY partition, reader) w LEFT JOIN LATERAL (
         SELECT c.ctid AS place, c.committed, c.batch_end, c.lease_expires_at FROM queen.log_consumers c
         WHERE c.partition_id = w.partition AND c.group_id BETWEEN w.reader AND w.reader AND c.worker_id = w.lease
@@ -90,30 +91,13 @@ BEGIN
         RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', held.unknown_offset USING ERRCODE = 'QL003';
     END IF;
 
-    WITH moves AS MATERIALIZED (
-        SELECT m.place, m.target, c.*, m.target >= c.batch_end AS is_over
-        FROM unnest(held.places, held.targets) AS m (place, target),
-            LATERAL (SELECT partition_id, group_id, worker_id, committed, batch_end, not_before FROM queen.log_consumers
-                     WHERE ctid = m.place OFFSET 0) c),
-    moved AS (
-        UPDATE queen.log_consumers c SET
-            committed = m.target, total_consumed = c.total_consumed + (m.target - c.committed), batch_retry_count = 0, last_error = NULL,
-            attempts = CASE WHEN c.attempt_end > m.target THEN c.attempts END,
-            attempt_start = CASE WHEN c.attempt_end > m.target THEN c.attempt_start END,
-            attempt_end = CASE WHEN c.attempt_end > m.target THEN c.attempt_end END,
-            batch_end = CASE WHEN NOT m.is_over THEN c.batch_end END,
-            worker_id = CASE WHEN NOT m.is_over THEN c.worker_id END,
-            lease_expires_at = CASE WHEN NOT m.is_over THEN c.lease_expires_at END,
-            lease_acquired_at = CASE WHEN m.is_over THEN NULL WHEN c.not_before IS NULL THEN c.lease_acquired_at ELSE clock_timestamp() END,
-            not_before = CASE WHEN NOT m.is_over THEN c.not_before END
-        FROM moves m WHERE c.ctid = m.place),
-    staged AS (
-        INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
-        SELECT partition_id, group_id, worker_id, is_over, false, CASE WHEN NOT is_over THEN not_before END, target - committed FROM moves)
+    PERFORM queen.move_cursors(held.places, held.targets, held.releases);
     -- These rows let a later queen.ack(lease_id) complete the rest of a lease, so a lease without a rest needs none.
     INSERT INTO queen.settled_partitions
-    SELECT e.worker_id, unnest(e.ended) FROM (SELECT worker_id, array_agg(partition_id) AS ended FROM moves WHERE is_over GROUP BY worker_id) e
-    WHERE cardinality(e.ended) < (SELECT cardinality(l.partition_ids) FROM queen.leases l WHERE l.id = e.worker_id)
+    SELECT e.lease, unnest(e.ended)
+    FROM (SELECT lease, array_agg(partition) AS ended
+          FROM unnest(held.lease_ids, held.partition_ids, held.releases) AS m (lease, partition, is_over) WHERE is_over GROUP BY lease) e
+    WHERE cardinality(e.ended) < (SELECT cardinality(l.partition_ids) FROM queen.leases l WHERE l.id = e.lease)
     ON CONFLICT DO NOTHING;
 END $$;
 REVOKE ALL ON FUNCTION queen.complete_cursors FROM PUBLIC;

@@ -43,8 +43,9 @@ BEGIN
             USING ERRCODE = 'invalid_parameter_value';
     END IF;
     group_key := queen.leased_group(partition_key, lease_id::uuid);
-    -- The index is read backwards for the same reason as in queen.move_cursor.
-    SELECT c.group_id, c.committed, c.batch_end, c.attempt_start, c.lease_expires_at, c.batch_retry_count, c.not_before INTO held
+    -- Every ack leaves a row version that cannot be pruned before the transaction ends. Reading the index backwards finds the newest
+    -- version first, where an equality lookup would visit all of them.
+    SELECT c.ctid AS address, c.group_id, c.committed, c.batch_end, c.attempt_start, c.lease_expires_at, c.batch_retry_count INTO held
     FROM queen.log_consumers c
     WHERE c.partition_id = partition_key AND c.group_id BETWEEN group_key AND group_key AND c.worker_id = lease_id::uuid
       AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = c.group_id) = owner
@@ -83,7 +84,7 @@ BEGIN
 
     IF status = 'completed' THEN
         is_over := target >= held.batch_end;
-        PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, is_over, false, CASE WHEN NOT is_over THEN held.not_before END);
+        PERFORM queen.move_cursors(ARRAY[held.address], ARRAY[target], ARRAY[is_over]);
     ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
         -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
         -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
@@ -91,13 +92,10 @@ BEGIN
         IF has_gap THEN
             PERFORM set_config('queen.leases_with_gaps', concat(current_setting('queen.leases_with_gaps', true), lease_id::uuid), true);
         END IF;
-        PERFORM queen.move_cursor(partition_key, held.group_id, held.committed,
-            held.batch_retry_count + CASE WHEN status = 'failed' THEN 1 ELSE 0 END, true, true,
-            CASE WHEN delay_ms = 0 THEN NULL
-                 WHEN delay_ms > 0 THEN clock_timestamp() + make_interval(secs => delay_ms / 1000.0)
-                 WHEN status = 'failed' AND policy.retry_delay > 0 THEN clock_timestamp()
-                     + queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.batch_retry_count)
-                 ELSE held.not_before END);
+        PERFORM queen.move_cursors(ARRAY[held.address], ARRAY[held.committed], '{true}', comes_again => true,
+            retries => held.batch_retry_count + CASE WHEN status = 'failed' THEN 1 ELSE 0 END,
+            delay => CASE WHEN delay_ms IS NOT NULL THEN delay_ms / 1000.0 WHEN status = 'failed' AND policy.retry_delay > 0 THEN date_part(
+                'epoch', queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.batch_retry_count)) END);
         IF reason <> '' OR skips_messages THEN
             PERFORM queen.keep_error(partition_key, held.group_id, target, lease_id::uuid, reason,
                                      (SELECT q.encryption_enabled FROM queen.queues q WHERE q.id = policy.queue_id));
@@ -119,7 +117,7 @@ BEGIN
                 RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
             END IF;
         END IF;
-        PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, true, true, NULL);
+        PERFORM queen.move_cursors(ARRAY[held.address], ARRAY[target], '{true}', comes_again => true);
     END IF;
     IF is_over AND NOT has_gap AND cardinality(partitions) > 1 THEN
         INSERT INTO queen.settled_partitions VALUES (ack_message.lease_id::uuid, partition_key) ON CONFLICT DO NOTHING;
@@ -129,38 +127,20 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.ack_message FROM PUBLIC;
 
--- Updates a cursor that the transaction has locked, and records the ack in staged_acks. lease_acquired_at records when a retry delay began.
--- queen.complete_cursors makes the same change to many cursors.
---
--- Every call leaves a row version that cannot be pruned before the transaction ends. Reading the index backwards finds the newest version
--- first, where an equality lookup would visit all of them.
-CREATE OR REPLACE FUNCTION queen.move_cursor(partition_id bigint, group_id int, target bigint, retries int, is_over boolean, comes_again boolean, not_before timestamptz)
+-- Calls queen.write_cursors for cursors that the transaction has locked, and records the acks in staged_acks, from which a broker learns
+-- of them. The defaults complete the messages up to each target.
+CREATE OR REPLACE FUNCTION queen.move_cursors(addresses tid[], targets bigint[], releases boolean[], comes_again boolean DEFAULT false,
+    retries int DEFAULT 0, delay float8 DEFAULT 0)
 RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    previous record;
 BEGIN
-    SELECT c.ctid AS place, c.worker_id, c.committed INTO STRICT previous FROM queen.log_consumers c
-    WHERE c.partition_id = move_cursor.partition_id AND c.group_id BETWEEN move_cursor.group_id AND move_cursor.group_id
-    ORDER BY c.group_id DESC LIMIT 1;
+    -- The statement's snapshot still shows each cursor as it was before the write.
     INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
-    VALUES (move_cursor.partition_id, move_cursor.group_id, previous.worker_id, move_cursor.is_over, move_cursor.comes_again,
-            move_cursor.not_before, target - previous.committed);
-    UPDATE queen.log_consumers c SET
-        committed = target, total_consumed = c.total_consumed + (target - c.committed), batch_retry_count = retries,
-        attempts = CASE WHEN c.attempt_end > target THEN c.attempts END,
-        attempt_start = CASE WHEN c.attempt_end > target THEN c.attempt_start END,
-        attempt_end = CASE WHEN c.attempt_end > target THEN c.attempt_end END,
-        released_end = greatest(c.released_end, CASE WHEN move_cursor.is_over AND c.batch_end > target THEN c.batch_end END),
-        batch_end = CASE WHEN NOT move_cursor.is_over THEN c.batch_end END,
-        worker_id = CASE WHEN NOT move_cursor.is_over THEN c.worker_id END,
-        lease_expires_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_expires_at END,
-        lease_acquired_at = CASE WHEN move_cursor.not_before IS NOT NULL THEN clock_timestamp()
-                                 WHEN NOT move_cursor.is_over THEN c.lease_acquired_at END,
-        last_error = CASE WHEN target = c.committed THEN c.last_error END,
-        not_before = move_cursor.not_before
-    WHERE c.ctid = previous.place;
+    SELECT c.partition_id, c.group_id, c.worker_id, releases[w.nth], move_cursors.comes_again, w.delayed_until, targets[w.nth] - c.committed
+    FROM queen.write_cursors(addresses, targets, array_fill(retries, ARRAY[cardinality(addresses)]), releases,
+                             array_fill(delay, ARRAY[cardinality(addresses)])) w,
+        LATERAL (SELECT partition_id, group_id, worker_id, committed FROM queen.log_consumers WHERE ctid = addresses[w.nth] OFFSET 0) c;
 END $$;
-REVOKE ALL ON FUNCTION queen.move_cursor FROM PUBLIC;
+REVOKE ALL ON FUNCTION queen.move_cursors FROM PUBLIC;
 
 -- Returns the lowest and highest offset in a range whose transaction id has the given hash. Both bounds are included. It reads only that
 -- part of each stored row.
