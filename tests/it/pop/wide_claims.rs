@@ -77,6 +77,29 @@ async fn the_guarded_claim_leases_and_lists_several_partitions_also_with_max_del
     }
 }
 
+/// In an outage, nearly every pop follows a nack with a delay. Only a postponed message needs the general claim, which excuses
+/// its attempt.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_guarded_claim_redelivers_failures_after_their_delay() {
+    for (status, guarded, excused) in [("failed", 3, None), ("retry", 0, Some(1))] {
+        let partitions = numbered("p", 0..3);
+        let broker = with_cursors(&partitions, json!({})).await;
+        push(&broker, &partitions, 1).await;
+        let mut nacks = broker.pop(&wide(10)).await.items(status);
+        nacks.iter_mut().for_each(|nack| nack["delayMs"] = json!(3_600_000));
+        assert!(broker.ack("g", nacks).await.iter().all(|result| result.success));
+        let broker = broker.restart().await;
+        assert!(broker.pop(&wide(10)).await.is_empty());
+
+        broker.db.execute("UPDATE queen.log_consumers SET not_before = now()").await;
+        let broker = broker.restart().await;
+        assert_eq!((broker.pop(&wide(10)).await.messages.len(), guarded_leases(&broker).await), (3, guarded));
+        let sql = "SELECT DISTINCT attempts, batch_retry_count, excused_attempts, not_before IS NULL FROM queen.log_consumers";
+        let cursors: Vec<(i32, i32, Option<i32>, bool)> = sqlx::query_as(sql).fetch_all(&broker.db.pool).await.unwrap();
+        assert_eq!(cursors, [(2, i32::from(status == "failed"), excused, true)]);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_claims_and_redeliveries_list_their_partitions_across_statements() {
     let broker = with_cursors(&numbered("p", 0..30), json!({})).await;

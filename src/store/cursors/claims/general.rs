@@ -1,6 +1,6 @@
 //! What a pop asks to lease, and the general claim, which serves any such request (`sql/claim.sql`).
 //!
-//! The rules of ordered queues are in `functions/claim.sql`. The cheaper statements in `guarded.rs` and `first_claims.rs`
+//! The rules of ordered queues are in `functions/claim.sql`. The cheaper statements in `guarded.rs` and `first.rs`
 //! serve only cursors to which none of those rules applies. Each statement spends a pop's limits in the order of its
 //! candidates, and adds the partitions that it leases to the lease's row in `queen.leases`, if the lease has one.
 

@@ -1,7 +1,7 @@
 //! The fast path of pops, which takes a lease with a compare-and-set on the cursor.
 //!
 //! The statement leases a partition only if its cursor is plain (`functions/plain_cursors.sql`), and the next message
-//! exists. It then has the same effect as the general claim in `claims.rs`. Otherwise it reports no reason.
+//! exists. It then has the same effect as the general claim in `general.rs`. Otherwise it reports no reason.
 
 use std::sync::LazyLock;
 

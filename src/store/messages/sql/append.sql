@@ -163,7 +163,7 @@ txns AS (
 , handed_over AS (
   UPDATE queen.log_consumers c
   SET worker_id = u.worker_id, batch_end = u.batch_end, lease_acquired_at = statement_timestamp(),
-    lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds),
+    lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds), not_before = NULL,
     attempts = queen.next_attempt(c), attempt_start = c.committed + 1, attempt_end = u.batch_end
   FROM (
     SELECT u.partition_id, u.base, u.worker_id, u.batch_end, u.lease_seconds,

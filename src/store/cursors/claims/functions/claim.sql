@@ -1,6 +1,6 @@
 -- The decisions of the general claim (sql/claim.sql), for every option and every state of a cursor. plan_claim is followed by its steps.
 
--- Decides what one pop leases. It tries `partitions` in order, each with its element of `leases`, until the pop is full. claims.rs
+-- Decides what one pop leases. It tries `partitions` in order, each with its element of `leases`, until the pop is full. general.rs
 -- describes the other parameters. The function is stable, so that it reads the row versions that its caller will update.
 --
 -- Each result row is about the partition number `nth`, and has one of these kinds. A partition without a row was left over.
@@ -18,31 +18,44 @@ RETURNS TABLE (nth int, kind text, held_until timestamptz, expired_lease uuid, a
     last bigint, has_more boolean, attempt int, retries int, ends bigint[])
 LANGUAGE plpgsql STABLE AS $$
 DECLARE
-    live_reader constant int := (SELECT id FROM queen.consumer_groups
-                                 WHERE id = reader AND conflation = conflating AND (NOT fenced OR queen.check_queue(queue_id)));
+    at constant timestamptz := statement_timestamp();
+    window_length constant interval := make_interval(secs => window_seconds);
     candidate record;
-    delays record;
     delivery record;
-    visible bigint;
     lacks_cursors boolean := false;
 BEGIN
+    -- This query makes all lookups that every candidate of a queue needs, because a query in the loop costs several times as much.
     FOR candidate IN
-        SELECT u.*, p.*, c.*, greatest(c.committed + 1, p.log_start) AS first
-        FROM unnest(partitions, leases) WITH ORDINALITY AS u (partition, lease, nth)
+        SELECT u.*, p.*, c.*, f.first, d.ends_at, least(d.last_visible, p.last_offset) AS visible, coalesce(c.held_until,
+            -- windowBuffer does not apply to a redelivery, once enough messages are waiting, or if a wrong clock has dated them in the future.
+            CASE WHEN window_seconds > 0 AND f.first > coalesce(c.attempt_end, -1)
+                AND least(d.last_visible, p.last_offset) - f.first + 1 < window_messages THEN (
+                SELECT CASE WHEN created_at BETWEEN at - window_length AND at + greatest(window_length, '10 s') THEN created_at + window_length END
+                FROM queen.log_segments WHERE partition_id = u.partition AND base_offset <= f.first ORDER BY base_offset DESC LIMIT 1) END,
+            CASE WHEN d.last_visible < f.first THEN d.ends_at END) AS available_at
+        FROM (SELECT unnest(partitions), unnest(leases), generate_series(1, cardinality(partitions)), (
+            SELECT id FROM queen.consumer_groups WHERE id = reader AND conflation = conflating AND (NOT fenced OR queen.check_queue(queue_id)))
+        ) AS u (partition, lease, nth, live_reader)
         LEFT JOIN LATERAL (
             SELECT name, last_offset, log_start FROM queen.log_partitions
             WHERE id BETWEEN u.partition AND u.partition ORDER BY id DESC LIMIT 1) p ON true
         LEFT JOIN LATERAL (
             SELECT ctid AS address, xmin AS version, c.committed, attempts, attempt_start, attempt_end, worker_id, batch_end, expired_ends,
                 batch_retry_count, last_error, xmax = '0' OR xmax = xmin AS is_unlocked,
+                batch_retry_count > 0 OR num_nonnulls(worker_id, attempt_start, attempt_end, expired_ends) > 0 AS was_delivered,
                 -- A pause counts for at most a day, because PostgreSQL 15 cannot subtract `infinity`.
-                CASE WHEN paused_until > statement_timestamp() THEN least(paused_until, statement_timestamp() + interval '1 day')
-                    WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at
-                    WHEN handed_out IS NOT NULL THEN statement_timestamp() + interval '100 milliseconds'
-                    WHEN not_before > statement_timestamp() THEN not_before END AS held_until
+                CASE WHEN paused_until > at THEN least(paused_until, at + interval '1 day')
+                    WHEN worker_id IS NOT NULL AND lease_expires_at > at THEN lease_expires_at
+                    WHEN handed_out IS NOT NULL THEN at + interval '100 milliseconds'
+                    WHEN not_before > at THEN not_before END AS held_until
             FROM queen.log_consumers c WHERE partition_id = u.partition AND group_id BETWEEN live_reader AND live_reader
             ORDER BY group_id DESC LIMIT 1) c ON true
-        ORDER BY u.nth
+        CROSS JOIN LATERAL (SELECT greatest(c.committed + 1, p.log_start) AS first) f
+        -- The first message that delayedProcessing holds back, among those that the pop or its window can count
+        LEFT JOIN LATERAL (
+            SELECT * FROM queen.first_delayed(u.partition, f.first - 1,
+                greatest(messages_left, CASE WHEN window_seconds > 0 THEN window_messages END), at, delay)
+            WHERE delay > 0 AND c.held_until IS NULL AND c.committed < p.last_offset OFFSET 0) d ON true
     LOOP
         nth := candidate.nth;
         IF candidate.name IS NULL THEN
@@ -60,18 +73,28 @@ BEGIN
             CONTINUE;
         ELSE
             kind := 'not_yet';
-            visible := candidate.last_offset;
-            held_until := candidate.held_until;
-            IF held_until IS NULL AND (delay > 0 OR window_seconds > 0) THEN
-                delays := queen.apply_delays(candidate, messages_left, conflating, delay, window_seconds, window_messages);
-                visible := delays.visible;
-                held_until := delays.held_until;
+            held_until := candidate.available_at;
+            -- A conflating lease covers a backlog of any size, so its search may have to go on.
+            IF conflating AND delay > 0 AND held_until IS NULL AND candidate.ends_at IS NULL THEN
+                candidate.visible := queen.last_undelayed(candidate.partition, least(candidate.first + messages_left - 1, candidate.last_offset),
+                                                          candidate.last_offset, at, delay);
             END IF;
             -- The caller locks the cursors together. One that is locked already must take nothing from the pop's limits.
             IF held_until IS NULL AND (candidate.is_unlocked OR queen.try_lock_cursor(candidate.address, candidate.version)) THEN
-                delivery := queen.plan_delivery(reader, candidate, visible, messages_left, conflating, deliveries_max);
-                kind := CASE WHEN delivery.is_suspect OR delivery.is_exhausted
-                             THEN queen.judge_suspect(reader, candidate, delivery, deliveries_max, takes_suspect, by_label) ELSE 'lease' END;
+                kind := 'lease';
+                last := least(candidate.visible, candidate.first + messages_left - 1);
+                attempt := 1;
+                retries := 0;
+                ends := NULL;
+                IF candidate.was_delivered THEN
+                    delivery := queen.plan_redelivery(reader, candidate, messages_left, conflating, deliveries_max, last);
+                    last := delivery.last;
+                    attempt := delivery.attempt;
+                    retries := delivery.retries;
+                    ends := delivery.expired_ends;
+                    kind := CASE WHEN delivery.is_suspect OR delivery.is_exhausted
+                                 THEN queen.judge_suspect(reader, candidate, delivery, deliveries_max, takes_suspect, by_label) ELSE kind END;
+                END IF;
             END IF;
         END IF;
 
@@ -80,11 +103,8 @@ BEGIN
             version := candidate.version;
             partition_name := candidate.name;
             first := candidate.first;
-            last := CASE WHEN conflating THEN visible ELSE delivery.last END;
+            last := CASE WHEN conflating THEN candidate.visible ELSE last END;
             has_more := last < candidate.last_offset;
-            attempt := delivery.attempt;
-            retries := delivery.retries;
-            ends := delivery.expired_ends;
             messages_left := CASE WHEN kind = 'alone' THEN 0 WHEN conflating THEN messages_left - 1 ELSE messages_left - (last - first + 1) END;
             partitions_left := partitions_left - 1;
             takes_suspect := false;
@@ -99,55 +119,14 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.plan_claim TO PUBLIC;
 
--- Applies delayedProcessing and windowBuffer to a candidate that has messages, for a pop with room for `room` more. Returns the last
--- offset that the pop may deliver, and the time until which it may deliver nothing.
-CREATE OR REPLACE FUNCTION queen.apply_delays(candidate record, room bigint, conflating boolean, delay int, window_seconds int,
-    window_messages bigint, OUT visible bigint, OUT held_until timestamptz)
-LANGUAGE plpgsql STABLE AS $$
-DECLARE
-    at constant timestamptz := clock_timestamp();
-    -- The search for the first delayed message covers the offsets after `low`, up to `high`.
-    low bigint := candidate.first - 1;
-    high bigint := CASE WHEN conflating THEN candidate.last_offset WHEN window_seconds > 0 THEN low + greatest(room, window_messages)
-                        ELSE low + room END;
-    delay_end timestamptz;
-BEGIN
-    IF delay > 0 THEN
-        -- A conflating lease covers a backlog of any size, so it begins with a binary search. Commit times never decrease within a
-        -- partition, and an index on them would slow down every push.
-        WHILE conflating AND high - low > 32 LOOP
-            IF (SELECT created_at FROM queen.log_segments WHERE partition_id = candidate.partition AND base_offset <= (low + high) / 2
-                ORDER BY base_offset DESC LIMIT 1) < at - make_interval(secs => delay) THEN
-                low := (low + high) / 2;
-            ELSE
-                high := (low + high) / 2;
-            END IF;
-        END LOOP;
-        SELECT * INTO visible, delay_end FROM queen.first_delayed(candidate.partition, low, high - low, at, delay);
-    END IF;
-    visible := least(visible, candidate.last_offset);
-
-    -- The window does not apply to a redelivery, once enough messages are waiting, or if a wrong clock has dated them in the future.
-    IF window_seconds > 0 AND candidate.first > coalesce(candidate.attempt_end, -1) AND visible - candidate.first + 1 < window_messages THEN
-        SELECT CASE WHEN created_at > at - make_interval(secs => window_seconds)
-                     AND created_at <= at + make_interval(secs => greatest(window_seconds, 10))
-                    THEN created_at + make_interval(secs => window_seconds) END INTO held_until
-        FROM queen.log_segments WHERE partition_id = candidate.partition AND base_offset <= candidate.first ORDER BY base_offset DESC LIMIT 1;
-    END IF;
-    IF visible < candidate.first THEN
-        held_until := coalesce(held_until, delay_end);
-    END IF;
-END $$;
-GRANT EXECUTE ON FUNCTION queen.apply_delays TO PUBLIC;
-
--- Decides what follows from the earlier deliveries of a free cursor's next message. The pop has room for `room` messages, up to the
--- offset `visible`. Returns the last offset to lease unless the group conflates, and the cursor's new counts.
+-- Decides what follows from the earlier deliveries of a free cursor's next message. Returns the cursor's new counts. It may lower
+-- `last`, which is the last offset to lease unless the group conflates.
 --
 -- An expiry does not show which message crashed the consumer, so a message is delivered alone (`is_suspect`) for its last two deliveries,
 -- but never for its first. If the broker chose the batch, a redelivered message is also alone after two failures or expiries, and for
 -- its last retry.
-CREATE OR REPLACE FUNCTION queen.plan_delivery(reader int, candidate record, visible bigint, room bigint, conflating boolean, deliveries_max int,
-    OUT last bigint, OUT attempt int, OUT retries int, OUT expired_ends bigint[], OUT expiries int, OUT is_near_limit boolean,
+CREATE OR REPLACE FUNCTION queen.plan_redelivery(reader int, candidate record, messages_left bigint, conflating boolean, deliveries_max int,
+    INOUT last bigint, OUT attempt int, OUT retries int, OUT expired_ends bigint[], OUT expiries int, OUT is_near_limit boolean,
     OUT is_suspect boolean, OUT is_exhausted boolean)
 LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -158,12 +137,7 @@ DECLARE
     failures record;
     is_marked boolean;
 BEGIN
-    last := least(visible, first + room - 1);
-    attempt := 1;
     retries := candidate.batch_retry_count;
-    IF retries = 0 AND num_nonnulls(candidate.worker_id, candidate.attempt_start, candidate.attempt_end, candidate.expired_ends) = 0 THEN
-        RETURN;
-    END IF;
 
     -- expired_ends holds the last offset of each expired lease, and keeps those that included the next message. With conflation only a
     -- lease's last message is delivered, so it keeps those that equal the latest one. Without a limit a lease can expire for ever, so the
@@ -195,7 +169,7 @@ BEGIN
     IF (expiries > 0 OR candidate.attempt_end >= first OR is_marked) AND NOT conflating AND queen.is_paced_lease(candidate.lease) THEN
         is_suspect := is_near_limit OR expiries + retries >= 2 OR queen.is_last_retry(reader, retries);
         -- The batch shrinks after an expiry, by the same factor as in broker/ack/pace.rs.
-        last := least(last, CASE WHEN expiries > 0 THEN first + (room - 1) / 4 END);
+        last := least(last, CASE WHEN expiries > 0 THEN first + (messages_left - 1) / 4 END);
     END IF;
     IF is_suspect THEN
         -- A consumer that uses autoAck cannot let a lease expire, so it has no suspects.
@@ -215,9 +189,9 @@ BEGIN
         retries := 0;
     END IF;
 END $$;
-GRANT EXECUTE ON FUNCTION queen.plan_delivery TO PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.plan_redelivery TO PUBLIC;
 
--- Returns the kind of result for a message that plan_delivery has found to be a suspect or exhausted.
+-- Returns the kind of result for a message that plan_redelivery has found to be a suspect or exhausted.
 CREATE OR REPLACE FUNCTION queen.judge_suspect(reader int, candidate record, delivery record, deliveries_max int, takes_suspect boolean,
     by_label boolean)
 RETURNS text LANGUAGE plpgsql AS $$

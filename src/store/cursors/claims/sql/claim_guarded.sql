@@ -50,7 +50,7 @@ leased AS (
 UPDATE queen.log_consumers c
 SET worker_id = u.worker_id, batch_end = least(u.last_offset, c.committed + u.messages_max),
   lease_acquired_at = statement_timestamp(),
-  lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds),
+  lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds), not_before = NULL,
   attempts = queen.next_attempt(c),
   attempt_start = c.committed + 1, attempt_end = least(u.last_offset, c.committed + u.messages_max)
 \if :wide
