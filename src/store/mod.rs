@@ -4,9 +4,9 @@
 //!
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
-//! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
+//! `cursors`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
 //! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `survey`, `pool_sizes`. The statements of push,
-//! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`. The `functions` folders hold the source of the
+//! pop and ack are in the `sql` folders of `messages` and `cursors`. The `functions` folders hold the source of the
 //! database's functions, which `make migration` copies into a migration (`CONTRIBUTING.md`).
 //!
 //! # Lock order
