@@ -183,3 +183,21 @@ async fn a_parked_pop_wakes_and_another_broker_knows_the_policy() {
     let acks = broker.ack("g", popped.items("completed")).await;
     assert!(acks[0].success && acks[0].lease_released, "{acks:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_queue_delivers_the_newest_released_message_of_any_backlog() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "delayedProcessing": 3600 })).await;
+    for (partition, released) in [("short", 2), ("exact", 5), ("long", 100)] {
+        broker.push_ids("q", partition, numbered(partition, 0..released)).await;
+    }
+    broker.db.age(7200).await;
+    for partition in ["short", "exact", "long"] {
+        broker.push_ids("q", partition, numbered("delayed", 0..10)).await;
+    }
+    let broker = broker.restart().await;
+    let popped = broker.pop(&conflating().batch(5).partitions(3)).await;
+    let mut ids = popped.ids();
+    ids.sort_unstable();
+    assert_eq!(ids, ["exact4", "long99", "short1"]);
+}
