@@ -48,16 +48,11 @@ use crate::broker::notify::announcer::Announcer;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::message::Outbox;
 use crate::broker::notify::peers::Peers;
-use crate::broker::pop::allowances::Allowances;
 use crate::broker::pop::autopilot::Autopilot;
-use crate::broker::pop::claim_fusion::ClaimFusion;
-use crate::broker::pop::details::SetbackReads;
-use crate::broker::pop::discovery::Discovery;
-use crate::broker::pop::follow_ups::FollowUpChecks;
-use crate::broker::pop::grants::Grants;
-use crate::broker::pop::partition_lookups::PartitionLookups;
-use crate::broker::pop::skipping::Skipping;
-use crate::broker::pop::{Deliverer, Leaser, PopPath};
+use crate::broker::pop::{
+    Allowances, ClaimFusion, Deliverer, Discovery, FollowUpChecks, Leaser, PartitionLookups, PopPath, SetbackReads,
+    Skipping,
+};
 use crate::broker::problems::Problems;
 use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
@@ -284,7 +279,6 @@ impl Broker {
             stop: stop.clone(),
         };
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
-        let grants = Grants::new(ack.clone());
         let autopilot = Autopilot::new(config.pop.autopilot.clone(), pacing.clone(), ready.clone());
         let reads = Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max);
         let takes = Takes::new(&unordered, &ready, &lease_returns, &reads, waiting_max);
@@ -294,7 +288,8 @@ impl Broker {
             reads: reads.clone(),
             encryption: encryption.clone(),
             memory: memory.clone(),
-            grants: grants.clone(),
+            ack: ack.clone(),
+            pacing: pacing.clone(),
             setbacks: SetbackReads::over(&store, config.pop.pop_workers, waiting_max),
             follow_up_checks: FollowUpChecks::over(&store, config.pop.pop_workers, waiting_max),
             skipping: skipping.clone(),
@@ -315,7 +310,7 @@ impl Broker {
             ready: ready.clone(),
             autopilot: autopilot.clone(),
             claim_fusion: ClaimFusion::over(&store, &lease_returns, &ready, &reads, config),
-            grants,
+            ack: ack.clone(),
             takes,
             receiver: Arc::new(receiver),
             allowances: Allowances::new(&store, &ready),
@@ -332,7 +327,6 @@ impl Broker {
             auto_ack_lease: Arc::default(),
             leaser,
             deliverer,
-            pacing: pacing.clone(),
             lease_returns,
             activity: activity.clone(),
             partitions: PartitionLookups::over(&store, config.pop.pop_workers, waiting_max),

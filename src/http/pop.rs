@@ -22,10 +22,9 @@ use crate::broker::concurrency::long_work;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::Frame;
 use crate::broker::pop::autopilot::Chosen;
-use crate::broker::pop::call::PopCall;
 use crate::broker::pop::delivery::{Delivered, Run, response_bytes};
 use crate::broker::pop::{
-    BATCH_MAX, Delegated, Labels, PopDelivery, PopRequest, Popped, Scope, Sizes, Unfinished, WorkerRules,
+    BATCH_MAX, Delegated, Labels, PopCall, PopDelivery, PopRequest, Popped, Scope, Sizes, Unfinished, WorkerRules,
 };
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, check_name, time_of};

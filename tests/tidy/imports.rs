@@ -9,7 +9,7 @@ use regex::Regex;
 use super::{Source, sources};
 
 /// The modules of a layer. Each may import only those before it.
-const ORDERS: [(&str, &str); 3] = [
+const ORDERS: [(&str, &str); 4] = [
     (
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
@@ -19,6 +19,10 @@ const ORDERS: [(&str, &str); 3] = [
         "src/broker",
         "error concurrency messages catalog limits ready statistics ack autopilot unordered notify spool push staged pop kv timers streams
          transaction retention clock transfer dead_letters admin inspect jobs problems console ack_requests admission cycles erasure expiry gauges sqs start background",
+    ),
+    (
+        "src/broker/pop",
+        "request autopilot delivery response meter limits shared_rows follow_ups claim deliver by_label poll",
     ),
     (
         "src/http",

@@ -16,7 +16,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::headers::original_transaction_id;
-use crate::broker::pop::skipping::Skipping;
+use crate::broker::pop::Skipping;
 use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::staged::letters::StagedLetters;

@@ -25,7 +25,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
-use crate::broker::pop::skipping::Skipping;
+use crate::broker::pop::Skipping;
 use crate::broker::spool::Spool;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId, QueueName, TenantId};

@@ -1,20 +1,54 @@
-//! Extracts a pop's messages from their segments, and stops at the size limit of a pop response.
+//! The ranges that a pop has leased, and the messages that it extracts from their segments, up to its size limit.
 
 use chrono::{DateTime, Utc};
 use smallvec::SmallVec;
 
-use super::span::ClaimedSpan;
+use crate::broker::ack::undelivered::Lease;
+use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::cache::OpenSegment;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::{Frame, Frames};
-use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash, escaped_len};
+use crate::ids::{GroupId, Offset, PartitionId, TransactionHash, escaped_len};
+use crate::store::cursors::claims::general::Claimed;
 use crate::store::cursors::claims::setbacks::Setbacks;
 use crate::store::messages::segments::Span;
+use crate::store::unordered::takes::ReceiveTimes;
 
 /// The estimated JSON overhead of one message in a response, excluding its payload and its partition and group names.
 const MESSAGE_BYTES: usize = 400;
+
+/// A range of offsets in one partition that a pop has leased.
+#[derive(Clone, Debug)]
+pub struct ClaimedSpan {
+    pub queue: Queue,
+    pub group: GroupId,
+    pub claimed: Claimed,
+    /// Whether the group uses conflation, and so receives only the newest message of the range.
+    pub conflating: bool,
+    pub times: ReceiveTimes,
+}
+
+impl ClaimedSpan {
+    pub fn new(queue: &Queue, group: GroupId, claimed: Claimed, times: ReceiveTimes) -> ClaimedSpan {
+        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: false, times }
+    }
+
+    /// Returns the first offset to deliver.
+    pub fn deliver_from(&self) -> Offset {
+        if self.conflating { self.claimed.last } else { self.claimed.first }
+    }
+
+    /// The number of offsets to deliver, including those of hidden messages.
+    pub fn message_count(&self) -> i64 {
+        self.claimed.last.0 - self.deliver_from().0 + 1
+    }
+
+    pub fn lease(&self) -> Lease {
+        (self.claimed.partition, self.group, self.claimed.lease_id)
+    }
+}
 
 /// The delivered messages of one segment.
 #[derive(Debug)]
@@ -66,19 +100,13 @@ pub struct Delivered {
     pub is_conflated_replay: bool,
     /// Set for a redelivery to a pop with `details=true`.
     pub setbacks: Option<Box<Setbacks>>,
-    /// The ascending offsets of the messages with the header `queen-wait`, each with its `deadLettersBefore` (`waiting.rs`).
+    /// The ascending offsets of the messages with the header `queen-wait`, each with its `deadLettersBefore`.
     pub follow_ups: Vec<(Offset, i32)>,
-    /// Set for a pop with `details=true` if nothing is known to wait for the acks of these messages (`ack_hints.rs`).
+    /// Set for a pop with `details=true` if nothing is known to wait for the acks of these messages.
     pub acks_may_wait: bool,
 }
 
 impl Delivered {
-    /// Returns `Some(self.end)` if the delivery ends before the leased range does, and `None` if it covers the whole
-    /// range.
-    pub fn shrunk(&self) -> Option<Option<Offset>> {
-        (self.end != Some(self.span.claimed.last)).then_some(self.end)
-    }
-
     /// Whether the size limit has left out messages that no other pop can get until the lease ends.
     pub fn is_truncated(&self) -> bool {
         self.is_before_size_limit && !self.span.claimed.lease_id.is_unordered()
@@ -92,8 +120,22 @@ impl Delivered {
         (self.end, self.bytes, self.skipped) = (None, 0, Some(offset));
     }
 
-    pub fn lease(&self) -> (PartitionId, LeaseId) {
-        (self.span.claimed.partition, self.span.claimed.lease_id)
+    /// Counts the deliveries in which the message may have run, including this one. Behind the first message of an
+    /// ordered partition, those are the leases that expired, because a nack stops the consumer at an earlier message.
+    pub fn attempt_at(&self, offset: Offset) -> i32 {
+        let Some(setbacks) = &self.setbacks else { return 1 };
+        let has_own_count = self.span.claimed.lease_id.is_unordered() || offset == self.span.deliver_from();
+        if has_own_count { self.span.claimed.attempt } else { setbacks.expiries(offset) + 1 }
+    }
+
+    pub fn failures_at(&self, offset: Offset) -> i32 {
+        self.setbacks.as_ref().map_or(0, |setbacks| setbacks.failures(offset))
+    }
+
+    /// Returns `deadLettersBefore`, or `None` if the message is no follow-up.
+    pub fn dead_letters_before(&self, offset: Offset) -> Option<i32> {
+        let nth = self.follow_ups.binary_search_by_key(&offset, |(offset, _)| *offset).ok()?;
+        self.follow_ups.get(nth).map(|(_, count)| *count)
     }
 }
 
@@ -115,7 +157,7 @@ pub fn spans(claims: &[ClaimedSpan]) -> SmallVec<Span, 1> {
 }
 
 /// Extracts the leased messages from their segments, up to `bytes_max` in total. Omits the messages that are
-/// hidden from the group. A range that starts with such a message delivers nothing (`skipping.rs`).
+/// hidden from the group. A range that starts with such a message delivers nothing (`deliver/skipping.rs`).
 ///
 /// The pop's own limit, `asked_bytes_max`, also covers the JSON around each message.
 ///
@@ -128,9 +170,8 @@ pub fn deliver(
     asked_bytes_max: Option<usize>,
     encryption: Option<&Encryption>,
 ) -> BrokerResult<Vec<Delivered>> {
-    let mut bytes_left = Some(bytes_max.min(asked_bytes_max.unwrap_or(usize::MAX)));
+    let mut room = Room { bytes: bytes_max.min(asked_bytes_max.unwrap_or(usize::MAX)), is_empty: true, is_full: false };
     let json_bytes = if asked_bytes_max.is_some() { MESSAGE_BYTES } else { 0 };
-    let mut first = true;
     // On an unordered queue, a partition can have several ranges, and those of a FIFO group must stay in order.
     let mut stopped: Vec<PartitionId> = Vec::new();
     claims
@@ -153,9 +194,9 @@ pub fn deliver(
             };
             let overhead = json_bytes + escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
-                if bytes_left.is_none()
+                if room.is_full
                     || stopped.contains(&segment.partition)
-                    || !read_run(&mut delivered, segment, group, encryption, overhead, &mut bytes_left, &mut first)?
+                    || !read_run(&mut delivered, segment, group, encryption, overhead, &mut room)?
                 {
                     break;
                 }
@@ -166,6 +207,13 @@ pub fn deliver(
         .collect()
 }
 
+/// The space that is left in a response. An empty response takes a message of any size.
+struct Room {
+    bytes: usize,
+    is_empty: bool,
+    is_full: bool,
+}
+
 /// Adds the leased messages of one segment to `delivered`. Returns false if the delivery must stop in this segment.
 fn read_run(
     delivered: &mut Delivered,
@@ -173,8 +221,7 @@ fn read_run(
     group: &str,
     encryption: Option<&Encryption>,
     overhead: usize,
-    bytes_left: &mut Option<usize>,
-    first: &mut bool,
+    room: &mut Room,
 ) -> BrokerResult<bool> {
     let claimed = &delivered.span.claimed;
     let damaged = |error: String| {
@@ -183,14 +230,14 @@ fn read_run(
             "cannot decode the stored segment at {at}: {error}; the connection is still usable"
         ))
     };
-    let frames = segment.frames;
-    let skip = usize::try_from(delivered.span.deliver_from().0 - segment.base_offset.0).unwrap_or(0);
-    let wanted = usize::try_from(claimed.last.0 - segment.base_offset.0 + 1).unwrap_or(0).saturating_sub(skip);
+    let OpenSegment { frames, base_offset, created_at, .. } = segment;
+    let skip = usize::try_from(delivered.span.deliver_from().0 - base_offset.0).unwrap_or(0);
+    let wanted = usize::try_from(claimed.last.0 - base_offset.0 + 1).unwrap_or(0).saturating_sub(skip);
     delivered.hashes.reserve(wanted.min(segment.message_count.saturating_sub(skip)));
     let (mut take, mut cut, mut hidden) = (0, false, Vec::new());
     for (index, frame) in frames.iter().enumerate().skip(skip).take(wanted) {
         let frame = frame.map_err(|e| damaged(e.to_string()))?;
-        let offset = Offset(segment.base_offset.0 + index as i64);
+        let offset = Offset(base_offset.0 + index as i64);
         if !frame.is_for(group) {
             delivered.skipped.get_or_insert(offset);
             if delivered.end.is_none() {
@@ -206,16 +253,13 @@ fn read_run(
             (cut, delivered.is_before_undecryptable) = (true, true);
             break;
         }
-        let left = bytes_left.unwrap_or(0);
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
         let bytes = frame.payload.len() + frame.headers.map_or(0, str::len) + texts.map(escaped_len).sum::<usize>();
-        if bytes + overhead > left && !*first {
-            (cut, delivered.is_before_size_limit) = (true, true);
-            *bytes_left = None;
+        if bytes + overhead > room.bytes && !room.is_empty {
+            (cut, delivered.is_before_size_limit, room.is_full) = (true, true, true);
             break;
         }
-        *first = false;
-        *bytes_left = Some(left.saturating_sub(bytes + overhead));
+        (room.bytes, room.is_empty) = (room.bytes.saturating_sub(bytes + overhead), false);
         delivered.hashes.push(frame.transaction_hash());
         if frame.headers.is_some_and(headers::waits_for_earlier) {
             delivered.follow_ups.push((offset, 0));
@@ -227,14 +271,7 @@ fn read_run(
         take = index + 1 - skip;
     }
     if take > 0 {
-        delivered.runs.push(Run {
-            frames,
-            base_offset: segment.base_offset,
-            skip,
-            take,
-            hidden,
-            created_at: segment.created_at,
-        });
+        delivered.runs.push(Run { frames, base_offset, skip, take, hidden, created_at });
     }
     Ok(!cut)
 }

@@ -3,11 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::PopPath;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::catalog::queues::lease_seconds;
-use crate::broker::error::BrokerResult;
-use crate::ids::{QueueName, TenantId};
+use crate::ids::{QUEUE_MODE_GROUP, QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
 use crate::store::catalog::queues::QueueOptions;
 
@@ -100,6 +98,10 @@ impl PopRequest {
         lease_seconds(self.lease_seconds.filter(|_| !yields), options)
     }
 
+    pub(super) fn guards_start(&self) -> bool {
+        self.worker.guards_start && self.group != QUEUE_MODE_GROUP
+    }
+
     pub(super) fn declines(&self, policy: Policy) -> bool {
         self.worker.is_conflation_strict && policy.conflict
     }
@@ -148,17 +150,4 @@ pub struct Delegated {
     pub partitions: bool,
     /// Whether the response reports the choice. Queen MQ does so only for a named group's pop of a whole queue.
     pub is_reported: bool,
-}
-
-impl PopPath {
-    /// Returns whether an earlier pop has already fixed where the group starts. This queries the database, so use it
-    /// only on error paths.
-    pub async fn is_registered(&self, request: &PopRequest) -> BrokerResult<bool> {
-        let name = match &request.scope {
-            Scope::Labels(labels) => return Ok(self.store.is_subscribed_to_label(labels, &request.group).await?),
-            Scope::Queue(name) | Scope::Partition(name, _) => name,
-        };
-        let Some(queue) = self.queues.find(name.borrow()).await? else { return Ok(false) };
-        Ok(self.store.find_group(queue.id, &request.group).await?.is_some_and(|group| group.registered))
-    }
 }

@@ -2,7 +2,6 @@
 
 use super::autopilot::Chosen;
 use super::delivery::Delivered;
-use super::unfinished::Unfinished;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::groups::Policy;
 use crate::broker::concurrency::memory::Held;
@@ -36,11 +35,22 @@ pub struct PopDelivery {
     pub higher_priority: Option<i32>,
 }
 
-/// The result of reading the messages that a pop has leased.
-pub(super) enum Served {
-    Messages(PopDelivery),
-    Nothing,
-    /// All the messages were replayed dead letters meant for other consumer groups, wait for earlier ones or cannot
-    /// be decrypted, or an `autoAck` pop has lost its lease. The pop tries again.
-    Skipped,
+/// Whether a group has unfinished messages, although its pop has found none (`reportUnfinished`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unfinished {
+    None,
+    /// A message is leased, delayed or paused, or waits for a retry or a limit.
+    Waiting,
+    /// Another pop may soon find messages, because they are staged or the first scan is still running.
+    Arriving,
+}
+
+impl Unfinished {
+    pub fn name(self) -> &'static str {
+        match self {
+            Unfinished::None => "none",
+            Unfinished::Waiting => "waiting",
+            Unfinished::Arriving => "arriving",
+        }
+    }
 }

@@ -11,8 +11,7 @@ use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::messages::reads::Segments;
-use crate::broker::pop::delivery::{self, Delivered};
-use crate::broker::pop::span::ClaimedSpan;
+use crate::broker::pop::delivery::{self, ClaimedSpan, Delivered};
 use crate::broker::pop::{Delegated, Deliverer, PopRequest, ReceiveRules, Receiver, Scope, Sizes};
 use crate::broker::statistics::counters::Activity;
 use crate::broker::unordered::takes::{Take, Takes, Took};
@@ -146,13 +145,7 @@ impl SqsReceiver {
             let mut took = self.takes.take(Take { receiving, ..take.clone() }).await?;
             let has_redrives = !took.redrives.is_empty();
             if let Some(target) = target.as_ref().filter(|_| has_redrives) {
-                let span = |(claimed, times)| ClaimedSpan {
-                    queue: queue.clone(),
-                    group: take.group.id,
-                    claimed,
-                    conflating: false,
-                    times,
-                };
+                let span = |(claimed, times)| ClaimedSpan::new(queue, take.group.id, claimed, times);
                 let spans = took.redrives.drain(..).map(span).collect();
                 Box::pin(self.redrive(spans, target)).await?;
             }

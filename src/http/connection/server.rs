@@ -20,7 +20,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::broker::pop::call::PopCall;
+use crate::broker::pop::PopCall;
 use crate::http::connection::send_timeout::set_send_timeout;
 use crate::http::connection::steady_body::SteadyBody;
 use crate::http::connection::tls::Tls;

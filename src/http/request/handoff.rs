@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::concurrency::memory::Held;
-use crate::broker::pop::call::PopCall;
+use crate::broker::pop::PopCall;
 use crate::http::request::meter::UnderWay;
 use crate::spans::RequestSpan;
 

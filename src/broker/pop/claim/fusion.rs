@@ -11,12 +11,12 @@ use foldhash::{HashMap, HashMapExt, HashSet, HashSetExt};
 use tokio::sync::oneshot;
 
 use super::guarded::GuardedClaims;
-use super::meter::meter;
 use crate::broker::ack::undelivered::{Lease, LeaseReturns, Undelivered};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, retry_or_fail_jobs};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::reads::Reads;
 use crate::broker::messages::reads::prefetch::PrefetchPlan;
+use crate::broker::pop::meter::meter;
 use crate::broker::ready::ReadyIndex;
 use crate::config::Config;
 use crate::ids::{GroupId, PartitionId};

@@ -18,7 +18,7 @@ const BACKOFF_MAX: u32 = 64;
 
 /// Takes leases with a cheap compare-and-set, and tries that less often while it keeps failing.
 #[derive(Debug)]
-pub(super) struct GuardedClaims {
+pub struct GuardedClaims {
     is_on: bool,
     /// How many of the next batches of pops will not try the compare-and-set.
     skips: AtomicU32,
@@ -27,13 +27,13 @@ pub(super) struct GuardedClaims {
 }
 
 impl GuardedClaims {
-    pub(super) fn new(is_on: bool) -> GuardedClaims {
+    pub fn new(is_on: bool) -> GuardedClaims {
         GuardedClaims { is_on, skips: AtomicU32::new(0), backoff: AtomicU32::new(0) }
     }
 
     /// Tries to take the leases with a compare-and-set. Returns the outcomes that it has found for each request.
     /// Returns `None` if the statement was not run or timed out on a lock.
-    pub(super) async fn claim(
+    pub async fn claim(
         &self,
         store: &Store,
         requests: &[&Claim],
@@ -53,7 +53,7 @@ impl GuardedClaims {
 
     /// Records how many partitions a compare-and-set has leased, and how many it has left to the general claim. It has
     /// paid off unless it has left more, so a few redeliveries do not make all other pops expensive.
-    pub(super) fn record(&self, leased: usize, left: usize) {
+    pub fn record(&self, leased: usize, left: usize) {
         meter().guarded_claims.count(leased, leased + left);
         let backoff = self.backoff.load(Ordering::Relaxed);
         if leased >= left {

@@ -21,8 +21,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::delivery::Delivered;
 use crate::broker::error::BrokerResult;
+use crate::broker::pop::delivery::Delivered;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::Offset;
@@ -61,7 +61,7 @@ impl Skipping {
     /// Shortens the leases of groups that use conflation, and so receive only the last message of a lease. If that
     /// message is hidden from the group, the lease now ends at the newest message that this group
     /// may receive. Returns whether any lease changed, in which case the caller must read the messages again.
-    pub(super) async fn shorten_conflating(&self, delivered: &mut [Delivered], group: &str) -> BrokerResult<bool> {
+    pub async fn shorten_conflating(&self, delivered: &mut [Delivered], group: &str) -> BrokerResult<bool> {
         let mut has_changed = false;
         for part in delivered.iter_mut().filter(|part| part.span.conflating) {
             let (partition, first, last) =
@@ -92,15 +92,15 @@ impl Skipping {
     /// Moves this group's cursors past the dead letters that were replayed for another group and that follow
     /// these deliveries. If messages before such a dead letter are still leased, a background task moves the cursor
     /// after their ack. An `autoAck` pop instead calls this again after its own ack.
-    pub(super) async fn skip(&self, delivered: &[Delivered]) -> BrokerResult<()> {
+    pub async fn skip(&self, delivered: &[Delivered]) -> BrokerResult<()> {
         let (mut now, mut later) = (Vec::new(), Vec::new());
         for part in delivered {
             let Some(offset) = part.skipped else { continue };
-            let (partition, lease) = part.lease();
+            let (partition, group, lease) = part.span.lease();
             if part.end.is_some() && !lease.is_auto_ack() {
                 later.push((partition, offset));
             } else {
-                now.push(Skip { partition, group: part.span.group, offset, lease: Some(lease) });
+                now.push(Skip { partition, group, offset, lease: Some(lease) });
             }
         }
         if !later.is_empty() {

@@ -22,7 +22,7 @@ impl PartitionLookups {
     }
 
     /// The query starts after this call, so it sees every partition that was created before.
-    pub(super) async fn find(&self, queue: QueueId, name: &str) -> BrokerResult<Option<PartitionId>> {
+    pub async fn find(&self, queue: QueueId, name: &str) -> BrokerResult<Option<PartitionId>> {
         let (reply, receiver) = oneshot::channel();
         self.submit(LookupJob { queue, name: name.to_owned(), reply })?;
         Ok(receiver.await.map_err(|_| {
