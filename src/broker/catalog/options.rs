@@ -269,36 +269,7 @@ impl ConfigureRequest {
         self.integer("maxSize", defaults.max_size, &mut o.max_size)?;
         o.min_pop_wait_time = o.min_pop_wait_time.clamp(0, 60_000);
         o.dedup_window_seconds = o.dedup_window_seconds.max(0);
-        let hold = &o.retention_sink_hold;
-        if hold.len() > 64 || !hold.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
-            return Err(invalid("retentionSinkHold", "must match [A-Za-z0-9._-]{0,64}"));
-        }
-        if !(60..=31_536_000).contains(&o.retention_sink_hold_max_seconds) {
-            return Err(invalid("retentionSinkHoldMaxSeconds", "must be 60 to 31536000"));
-        }
-        if !o.ordered && o.window_buffer > 0 {
-            return Err(invalid("windowBuffer", "needs an ordered queue; with ordered: false, use minPopWaitTime"));
-        }
-        if !(0..=CONCURRENCY_MAX).contains(&o.max_concurrency) {
-            return Err(invalid(
-                "maxConcurrency",
-                &format!("must be from 0 to {CONCURRENCY_MAX}, got {}", o.max_concurrency),
-            ));
-        }
-        for (name, value) in [
-            ("maxMessagesPerSecond", o.max_messages_per_second),
-            ("retryDelayMax", o.retry_delay_max),
-            ("deadLetterRetentionSeconds", o.dead_letter_retention_seconds),
-            ("groupExpirySeconds", o.group_expiry_seconds),
-        ] {
-            if value < 0 {
-                return Err(invalid(name, &format!("must not be negative, got {value}")));
-            }
-        }
-        if !(0..=DELIVERIES_MAX).contains(&o.max_deliveries) {
-            let why = format!("must be from 0 to {DELIVERIES_MAX}, got {}", o.max_deliveries);
-            return Err(invalid("maxDeliveries", &why));
-        }
+        validate(&o)?;
         Ok(o)
     }
 
@@ -383,6 +354,40 @@ impl ConfigureRequest {
         let read = |value: &Value| value.as_str().filter(is_valid).map(str::to_owned);
         self.set(name, read, "a string of at most 1024 bytes without NUL", default.to_owned(), slot)
     }
+}
+
+fn validate(o: &QueueOptions) -> Result<(), ConfigureError> {
+    let hold = &o.retention_sink_hold;
+    if hold.len() > 64 || !hold.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
+        return Err(invalid("retentionSinkHold", "must match [A-Za-z0-9._-]{0,64}"));
+    }
+    if !(60..=31_536_000).contains(&o.retention_sink_hold_max_seconds) {
+        return Err(invalid("retentionSinkHoldMaxSeconds", "must be 60 to 31536000"));
+    }
+    if !o.ordered && o.window_buffer > 0 {
+        return Err(invalid("windowBuffer", "needs an ordered queue; with ordered: false, use minPopWaitTime"));
+    }
+    if !(0..=CONCURRENCY_MAX).contains(&o.max_concurrency) {
+        return Err(invalid(
+            "maxConcurrency",
+            &format!("must be from 0 to {CONCURRENCY_MAX}, got {}", o.max_concurrency),
+        ));
+    }
+    for (name, value) in [
+        ("maxMessagesPerSecond", o.max_messages_per_second),
+        ("retryDelayMax", o.retry_delay_max),
+        ("deadLetterRetentionSeconds", o.dead_letter_retention_seconds),
+        ("groupExpirySeconds", o.group_expiry_seconds),
+    ] {
+        if value < 0 {
+            return Err(invalid(name, &format!("must not be negative, got {value}")));
+        }
+    }
+    if !(0..=DELIVERIES_MAX).contains(&o.max_deliveries) {
+        let why = format!("must be from 0 to {DELIVERIES_MAX}, got {}", o.max_deliveries);
+        return Err(invalid("maxDeliveries", &why));
+    }
+    Ok(())
 }
 
 fn invalid(name: &'static str, why: &str) -> ConfigureError {

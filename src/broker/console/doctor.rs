@@ -106,19 +106,22 @@ impl Console {
 }
 
 fn run_checks(database: &DatabaseCheck, server: &ServerSettings, environment: &Environment) -> Vec<Finding> {
-    use Severity::{Bad, Doubtful, Good};
+    [check_database(database, environment), check_resources(database, server, environment)].concat()
+}
+
+fn finding(what: &'static str, verdict: Severity, found: String, advice: &str) -> Finding {
+    Finding { what, verdict, found, advice: if verdict == Severity::Good { String::new() } else { advice.to_owned() } }
+}
+
+fn unless(is_good: bool, otherwise: Severity) -> Severity {
+    if is_good { Severity::Good } else { otherwise }
+}
+
+/// Checks that the database suits the broker, and keeps its data safe.
+fn check_database(database: &DatabaseCheck, environment: &Environment) -> Vec<Finding> {
+    use Severity::{Bad, Doubtful};
     let on = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
-    let unless = |is_good: bool, otherwise: Severity| if is_good { Good } else { otherwise };
-    let brokers = environment.peers_alive as i64 + 1;
-    let wanted = i64::from(environment.connections_max) * brokers;
-    let has_minimum = database.pooled_share(brokers) >= i64::from(POOL_SIZES_MIN.0 + POOL_SIZES_MIN.1);
     let is_vacuumed = database.is_on("autovacuum") && database.is_on("track_counts");
-    let finding = |what, verdict, found, advice: &str| Finding {
-        what,
-        verdict,
-        found,
-        advice: if verdict == Good { String::new() } else { advice.to_owned() },
-    };
     vec![
         finding(
             "PostgreSQL",
@@ -173,6 +176,16 @@ fn run_checks(database: &DatabaseCheck, server: &ServerSettings, environment: &E
             on(is_vacuumed),
             "Set autovacuum = on and track_counts = on in PostgreSQL. Every ack leaves a dead row, so tables grow without limit unless they are vacuumed.",
         ),
+    ]
+}
+
+/// Checks what the brokers need in order to serve their load.
+fn check_resources(database: &DatabaseCheck, server: &ServerSettings, environment: &Environment) -> Vec<Finding> {
+    use Severity::{Bad, Doubtful};
+    let brokers = environment.peers_alive as i64 + 1;
+    let wanted = i64::from(environment.connections_max) * brokers;
+    let has_minimum = database.pooled_share(brokers) >= i64::from(POOL_SIZES_MIN.0 + POOL_SIZES_MIN.1);
+    vec![
         finding(
             "connections",
             unless(wanted <= database.connection_limit, if has_minimum { Doubtful } else { Bad }),

@@ -198,12 +198,7 @@ impl PushPath {
         let holds = |group: &PartitionItems<'_>| self.spool.holds(producer.queue(group.queue), group.partition);
         let mut behind: Vec<_> = groups.extract_if(.., |group| holds(group)).collect();
         if !behind.is_empty() {
-            let partitions: Vec<_> =
-                behind.iter().map(|group| (producer.queue(group.queue), group.partition)).collect();
-            Box::pin(self.spool.wait_if_nearly_drained(&partitions)).await;
-            let (still, passed): (Vec<_>, Vec<_>) = behind.into_iter().partition(holds);
-            behind = still;
-            groups.extend(passed);
+            groups.extend(Box::pin(self.await_drain(&mut behind, producer)).await);
         }
         // The items to spool, as (index, offset). The offset is where the item may already be stored, if the response
         // to a COMMIT was lost.
@@ -280,6 +275,17 @@ impl PushPath {
         }
         follow(&mut results, &followers);
         Ok(or_failed(results, minted))
+    }
+
+    /// Waits for the spool if it is nearly drained, and takes those partitions out of `behind` that it no longer holds.
+    async fn await_drain<'a>(
+        &self,
+        behind: &mut Vec<PartitionItems<'a>>,
+        producer: Producer<'_>,
+    ) -> Vec<PartitionItems<'a>> {
+        let partitions: Vec<_> = behind.iter().map(|group| (producer.queue(group.queue), group.partition)).collect();
+        self.spool.wait_if_nearly_drained(&partitions).await;
+        behind.extract_if(.., |group| !self.spool.holds(producer.queue(group.queue), group.partition)).collect()
     }
 
     /// Returns the queue for each entry of `groups`, creating missing queues. `None` means that it was just deleted.

@@ -217,11 +217,6 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             waits_for: waits.get(group),
         }
     };
-    let value: Option<&RawValue> =
-        data.filter(|_| visitor.rights.sees_payloads).and_then(|data| serde_json::from_slice(data).ok());
-    let view = |shape: &str, name: &str, is_now: bool| {
-        html! { a href=(selection.address(shape)) aria-current=[is_now.then_some("true")] { (name) } }
-    };
     let body = html! {
         (notice.unwrap_or_default())
         dl.facts {
@@ -251,25 +246,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                     (trace_events(visitor, &traces, message.created_at))
                 }
             }
-            section {
-                div.bar {
-                    h2 { "Payload" }
-                    nav.views aria-label="Payload view" { (view("", "Tree", !selection.is_raw)) (view("raw", "Raw", selection.is_raw)) }
-                    @if selection.is_raw { button.plain.end type="button" data-copy="raw" { "Copy" } }
-                }
-                @match (&value, data) {
-                    (Some(_), Some(data)) if selection.is_raw => (payload::raw(data)),
-                    (Some(_), Some(data)) => (payload::folded(data).unwrap_or_else(|| payload::raw(data))),
-                    (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "The payload is encrypted, and this broker does not have the key to decrypt it." })) },
-                    (_, None) => p.more { "The payload is empty or has been deleted." },
-                }
-                @if let Some(stored) = stored_headers {
-                    div.bar { h2 { "Headers" } }
-                    div.tree #headers { (visitor.rights.payload(|| html! { @for (name, value) in headers::entries(stored) { div { (name) i { ":" } " " (value) } } })) }
-                }
-                @if let Some(value) = value { (copy::form(visitor, selection, &message, value)) }
-                (erasure::button(visitor, &place.queue_name, Extent::Message(&place.partition_name, &selection.id)))
-            }
+            (payload_section(visitor, selection, &message))
         }
     };
     let head = html! {
@@ -279,6 +256,38 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let mut page = Page::new(Tab::Messages, selection.id.clone(), body).with_heading(head);
     page.held = Some(held);
     page.show(state, visitor).await
+}
+
+fn payload_section(visitor: &Visitor, selection: &Selection, message: &ListedMessage) -> Html {
+    let (frame, place) = (message.frame.as_ref(), &message.place);
+    let data = frame.and_then(|frame| frame.payload.as_deref());
+    let stored_headers = frame.and_then(|frame| frame.headers.as_deref());
+    let value: Option<&RawValue> =
+        data.filter(|_| visitor.rights.sees_payloads).and_then(|data| serde_json::from_slice(data).ok());
+    let view = |shape: &str, name: &str, is_now: bool| {
+        html! { a href=(selection.address(shape)) aria-current=[is_now.then_some("true")] { (name) } }
+    };
+    html! {
+        section {
+            div.bar {
+                h2 { "Payload" }
+                nav.views aria-label="Payload view" { (view("", "Tree", !selection.is_raw)) (view("raw", "Raw", selection.is_raw)) }
+                @if selection.is_raw { button.plain.end type="button" data-copy="raw" { "Copy" } }
+            }
+            @match (&value, data) {
+                (Some(_), Some(data)) if selection.is_raw => (payload::raw(data)),
+                (Some(_), Some(data)) => (payload::folded(data).unwrap_or_else(|| payload::raw(data))),
+                (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "The payload is encrypted, and this broker does not have the key to decrypt it." })) },
+                (_, None) => p.more { "The payload is empty or has been deleted." },
+            }
+            @if let Some(stored) = stored_headers {
+                div.bar { h2 { "Headers" } }
+                div.tree #headers { (visitor.rights.payload(|| html! { @for (name, value) in headers::entries(stored) { div { (name) i { ":" } " " (value) } } })) }
+            }
+            @if let Some(value) = value { (copy::form(visitor, selection, message, value)) }
+            (erasure::button(visitor, &place.queue_name, Extent::Message(&place.partition_name, &selection.id)))
+        }
+    }
 }
 
 /// Says how many failures led to a dead letter. Its retry count omits the last failure, except for a timer, whose

@@ -187,9 +187,8 @@ impl Store {
             .array(queues.iter().map(|(id, ..)| *id))
             .array(queues.iter().map(|(_, window, _)| *window))
             .array(queues.iter().map(|(.., encrypts)| *encrypts));
-        let lease_on = |partition| leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?);
         if append.hands_over() {
-            let each = || segments().map(|segment| lease_on(segment.partition));
+            let each = || segments().map(|segment| lease_on(leases, segment.partition));
             let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
             parameters
                 .array(each().map(|lease| Some(lease?.group.0)))
@@ -230,10 +229,16 @@ impl Store {
             Err(error) if error.is_lock_timeout() && (!leases.is_empty() || append == Append::Staged) => Vec::new(),
             written => written?,
         };
+        self.record_written(written, leases, &mut commit);
+        Ok(commit)
+    }
+
+    /// Adds the rows that an append has returned to `commit`, and caches their addresses.
+    fn record_written(&self, written: Vec<WrittenRow>, leases: &[NewLease], commit: &mut GuardedCommit) {
         for WrittenRow { id, address, clock, attempt } in written {
             let partition = PartitionId(id);
             commit.clock = Some(clock);
-            if let (Some(attempt), Some(lease)) = (attempt, lease_on(partition)) {
+            if let (Some(attempt), Some(lease)) = (attempt, lease_on(leases, partition)) {
                 self.addresses.set(HotRow::Cursor(partition, lease.group), address);
                 commit.leased.push((partition, attempt));
             } else {
@@ -243,7 +248,7 @@ impl Store {
         }
         // A cursor whose address is still unknown was not leased now, and this broker has not used it recently.
         // It is probably missing, unless other brokers use the partition.
-        for lease in commit.stored.iter().filter_map(|partition| lease_on(*partition)) {
+        for lease in commit.stored.iter().filter_map(|partition| lease_on(leases, *partition)) {
             if self.addresses.get(HotRow::Cursor(lease.partition, lease.group)).is_none()
                 && placement_of(&commit.placements, lease.partition).is_none_or(|placement| placement.shift == 0)
             {
@@ -252,6 +257,9 @@ impl Store {
         }
         commit.stored.sort_unstable();
         commit.leased.sort_unstable();
-        Ok(commit)
     }
+}
+
+fn lease_on(leases: &[NewLease], partition: PartitionId) -> Option<&NewLease> {
+    leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?)
 }
