@@ -93,6 +93,7 @@ pub async fn flush(
     append::retry_on_creation_conflict!(|making| flush_once(store, memory, jobs, tools, opening, making))
 }
 
+#[expect(clippy::too_many_lines, reason = "the order of the locks must be visible in one place")]
 async fn flush_once(
     store: &Store,
     memory: &mut DedupMemory,
