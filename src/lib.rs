@@ -9,6 +9,8 @@
 //!
 //! The modules are public for the binary, the tests and the benchmarks. They are not a stable interface.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
 pub mod app;
 pub mod broker;
 pub mod cli;

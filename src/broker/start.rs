@@ -90,6 +90,7 @@ use crate::store::staged_timers::TimerLimits;
 impl Broker {
     /// Constructs the broker on an open store. Cancelling `stop` ends the push workers and makes waiting long polls
     /// return.
+    #[expect(clippy::too_many_lines, reason = "a list of constructors without branches")]
     pub fn start(store: Store, config: &Config, spool: Spool, memory: Memory, stop: CancellationToken) -> Broker {
         let waiting_max = config.limits.requests_waiting_max;
         let statistics = Arc::new(config.statistics.clone());
