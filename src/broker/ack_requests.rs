@@ -10,7 +10,7 @@ use crate::broker::ack::statements::PER_CALLER_MAX;
 use crate::broker::ack::statements::requests::PartitionsOf;
 use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
-use crate::broker::autopilot::batches::{Pacing, Progress};
+use crate::broker::autopilot::batches::{BatchTracker, Progress};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerResult;
@@ -30,7 +30,7 @@ use crate::store::cursors::claims::leases::LEASE_SECONDS_MAX;
 const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns a test for the leases whose progress [`Pacing`] must learn.
+/// Returns a test for the leases whose progress [`BatchTracker`] must learn.
 fn followed_leases() -> impl Fn(&LeaseId) -> bool + Copy {
     let is_old = old_leases();
     move |lease| lease.is_paced() || is_old(*lease)
@@ -44,7 +44,7 @@ pub struct Acks {
     pub(super) owners: Owners,
     pub(super) pipeline: AckPipeline,
     pub(super) unordered: Unordered,
-    pub(super) pacing: Pacing,
+    pub(super) pacing: BatchTracker,
     pub(super) history: MessageHistory,
 }
 

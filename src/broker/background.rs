@@ -9,7 +9,7 @@ use crate::broker::clock::ClockWatch;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::history;
-use crate::broker::ready::scan_schedule;
+use crate::broker::ready::SCAN_REVIEW_INTERVAL;
 use crate::broker::statistics::consumers::REPORT_INTERVAL;
 use crate::broker::{sqs, staged};
 use crate::pinning;
@@ -119,16 +119,19 @@ impl Broker {
 
     fn work_on_messages(&self, supervisor: &Supervisor) {
         supervisor.run("ready_deadlines", &self.ready, |ready, stop| async move {
-            stop.run_until_cancelled(ready.run_deadlines()).await;
+            stop.run_until_cancelled(ready.groups.run_deadlines()).await;
             Ok::<(), BrokerError>(())
         });
         supervisor.run("ready_checks", &self.ready, |ready, stop| async move {
-            stop.run_until_cancelled(ready.run_checks()).await;
+            stop.run_until_cancelled(ready.checker.run()).await;
             Ok::<(), BrokerError>(())
         });
-        supervisor.run("ready_reconcile", self.peers.walks(), |walks, stop| async move { walks.run(&stop).await });
-        supervisor.repeat("ready_scans", scan_schedule::CHECK_INTERVAL, &self.ready, |ready| async move {
-            ready.run_due_scans().await
+        supervisor.run("ready_reconcile", &self.ready, |ready, stop| async move {
+            stop.run_until_cancelled(ready.run_rescans()).await;
+            Ok::<(), BrokerError>(())
+        });
+        supervisor.repeat("ready_scans", SCAN_REVIEW_INTERVAL, &self.ready, |ready| async move {
+            ready.scanner.run_due().await
         });
         supervisor.run("discovery", &self.pop.discovery, |discovery, stop| async move { discovery.run(&stop).await });
         supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
@@ -208,7 +211,7 @@ impl Broker {
     /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.
     async fn sweep(&self) -> BrokerResult<()> {
         const ROWS_MAX: i64 = 1000;
-        self.ready.trim_idle_groups();
+        self.ready.groups.trim_idle();
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_timer_requests(ROWS_MAX).await? == ROWS_MAX as u64 {}

@@ -17,7 +17,8 @@ use crate::broker::admin::moves::watch::TenantWatch;
 use crate::broker::admin::queues::QueueAdmin;
 use crate::broker::admin::stream_queries::StreamQueryAdmin;
 use crate::broker::admission::Admission;
-use crate::broker::autopilot::batches::Pacing;
+use crate::broker::autopilot::Autopilot;
+use crate::broker::autopilot::batches::BatchTracker;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
@@ -48,7 +49,6 @@ use crate::broker::notify::announcer::Announcer;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::message::Outbox;
 use crate::broker::notify::peers::Peers;
-use crate::broker::pop::autopilot::Autopilot;
 use crate::broker::pop::{
     Allowances, ClaimFusion, Deliverer, Discovery, FollowUpChecks, Leaser, PartitionLookups, PopPath, SetbackReads,
     Skipping,
@@ -58,9 +58,7 @@ use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
 use crate::broker::push::drain::Drain;
 use crate::broker::push::shards::PushFusion;
-use crate::broker::ready::Parking;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::ReadyRescans;
 use crate::broker::retention::Retention;
 use crate::broker::retention::upkeep::Upkeep;
 use crate::broker::spool::Spool;
@@ -101,7 +99,7 @@ impl Broker {
         let groups = GroupDirectory::new(&store);
         let ready = ReadyIndex::new(store.clone(), queues.clone());
         let encryption = Encryption::new(config.security.key_bytes());
-        let parking = Parking::new(config.pop.long_polls_max);
+        let parking = ready.parking(config.pop.long_polls_max);
         let activity =
             Arc::new(Activity::new(WatchedQueues::new(&statistics.watched_queues, statistics.watched_queues_busiest)));
         let outbox = Arc::new(Outbox::new(ready.broker_id()));
@@ -111,7 +109,7 @@ impl Broker {
         let releases = Arc::new(announcer.clone());
         let sealer = ErrorSealer { queues: queues.clone(), encryption: encryption.clone() };
         let ack = AckPipeline::start(store.clone(), config, memory.clone(), releases, activity.clone(), sealer);
-        let pacing = Pacing::new(&store, &ack);
+        let pacing = BatchTracker::new(&store, &ack);
         let known = GroupCaches {
             groups: groups.clone(),
             ready: ready.clone(),
@@ -120,8 +118,7 @@ impl Broker {
             activity: activity.clone(),
         };
         let name = config.server_id.clone();
-        let walks = ReadyRescans::new(ready.clone(), store.generation().clone());
-        let peers = Peers::new(name, store.clone(), queues.clone(), known.clone(), walks, outbox);
+        let peers = Peers::new(name, store.clone(), queues.clone(), known.clone(), outbox);
         let group_list = GroupList::new(store.clone());
         let group_admin = GroupAdmin::new(store.clone(), known.clone(), peers.clone());
         let dedup = DedupBudget::new(config.push.dedup_bytes_max());
@@ -275,7 +272,6 @@ impl Broker {
             rounds: Arc::default(),
             limits: limits.clone(),
             inspection: inspection.clone(),
-            ready: ready.clone(),
             parking: parking.clone(),
             stop: stop.clone(),
         };

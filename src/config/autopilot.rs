@@ -1,5 +1,7 @@
 //! Settings of the pop autopilot, with which the broker chooses a pop's batch size and number of partitions.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 
 use super::ConfigError;
@@ -85,6 +87,10 @@ pub struct AutopilotConfig {
 }
 
 impl AutopilotConfig {
+    pub fn target_age(&self) -> Duration {
+        Duration::from_secs_f64(self.target_age_ms / 1e3)
+    }
+
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if !(1..=BATCH_MAX).contains(&self.batch) {
             let why = format!("must be 1 to {BATCH_MAX}");

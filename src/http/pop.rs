@@ -16,12 +16,12 @@ use super::names::{POP, Place, UnknownName};
 use super::state::AppState;
 use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
+use crate::broker::autopilot::Chosen;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::catalog::options::DELIVERIES_MAX;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::Frame;
-use crate::broker::pop::autopilot::Chosen;
 use crate::broker::pop::delivery::{Delivered, Run, response_bytes};
 use crate::broker::pop::{
     BATCH_MAX, Delegated, Labels, PopCall, PopDelivery, PopRequest, Popped, Scope, Sizes, Unfinished, WorkerRules,

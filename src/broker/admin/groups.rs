@@ -182,7 +182,7 @@ impl GroupAdmin {
     async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<()> {
         for name in self.store.unsubscribe(tenant, group, queue).await? {
             let missing = QueueName { tenant, name: name.as_str() };
-            self.memory.ready.wake_named(missing);
+            self.memory.ready.keyed.wake_named(missing);
             // On other brokers, this notification has the same effect.
             self.peers.configured(missing, None, true);
         }

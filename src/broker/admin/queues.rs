@@ -113,7 +113,7 @@ impl QueueAdmin {
     fn announce_options(&self, name: QueueName<&str>, id: Option<QueueId>, keeps_waits: bool) {
         self.peers.configured(name, id, keeps_waits);
         id.into_iter().for_each(|id| self.ready.options_changed(id, keeps_waits));
-        self.ready.wake_named(name);
+        self.ready.keyed.wake_named(name);
     }
 
     /// Handles `DELETE /api/v1/resources/queues/:queue`, and returns whether the queue existed or had timers.

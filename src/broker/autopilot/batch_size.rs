@@ -11,15 +11,15 @@ const STEP: i64 = 4;
 
 /// The size of a consumer group's next batch, before any upper limit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace(i64);
+pub(super) struct BatchSize(i64);
 
-impl Pace {
+impl BatchSize {
     /// On an unordered queue, a large first batch would take jobs from other workers.
-    pub(super) fn initial(is_ordered: bool) -> Pace {
-        Pace(if is_ordered { i64::MAX } else { 1 })
+    pub(super) fn initial(is_ordered: bool) -> BatchSize {
+        BatchSize(if is_ordered { i64::MAX } else { 1 })
     }
 
-    pub(super) fn batch(self) -> i64 {
+    pub(super) fn get(self) -> i64 {
         self.0.max(1)
     }
 
@@ -45,10 +45,10 @@ mod tests {
 
     #[test]
     fn a_fast_group_quadruples_its_batches() {
-        let mut pace = Pace::initial(false);
+        let mut size = BatchSize::initial(false);
         let sizes = [(); 4].map(|()| {
-            let batch = pace.batch();
-            pace.acked(batch, Duration::from_millis(5), LEASE);
+            let batch = size.get();
+            size.acked(batch, Duration::from_millis(5), LEASE);
             batch
         });
         assert_eq!(sizes, [1, 4, 16, 64]);
@@ -56,20 +56,20 @@ mod tests {
 
     #[test]
     fn a_slow_group_gets_a_second_of_work() {
-        let mut pace = Pace::initial(true);
+        let mut size = BatchSize::initial(true);
         let sizes = [(1, 100), (5, 500), (1, 9000), (1, 600)].map(|(acked, ms)| {
-            pace.acked(acked, Duration::from_millis(ms), LEASE);
-            pace.batch()
+            size.acked(acked, Duration::from_millis(ms), LEASE);
+            size.get()
         });
         assert_eq!(sizes, [i64::MAX, 10, 1, 2]);
     }
 
     #[test]
     fn a_failure_shrinks_the_next_batch() {
-        let mut pace = Pace::initial(true);
-        let sizes = [100, 100, 2].map(|size| {
-            pace.shrink(size);
-            pace.batch()
+        let mut size = BatchSize::initial(true);
+        let sizes = [100, 100, 2].map(|failed| {
+            size.shrink(failed);
+            size.get()
         });
         assert_eq!(sizes, [25, 25, 1]);
     }

@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
-use super::batch_size::Pace;
+use super::batch_size::BatchSize;
 use super::relay::{AckReport, IDS_MAX, Relay, short_id};
 use crate::broker::ack::AckPipeline;
 use crate::broker::ack::statements::PER_CALLER_MAX;
@@ -59,24 +59,24 @@ pub struct Progress {
     pub has_failed: bool,
 }
 
-/// Cheap to clone.
+/// The unfinished batches, and the size of each group's next one. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Pacing {
+pub struct BatchTracker {
     store: Store,
     ack: AckPipeline,
     batches: Arc<Mutex<LinkedHashMap<LeaseId, OpenBatch>>>,
     /// By group, and by whether its queue is ordered.
-    paces: Arc<Mutex<LinkedHashMap<(GroupId, bool), Pace>>>,
+    sizes: Arc<Mutex<LinkedHashMap<(GroupId, bool), BatchSize>>>,
     relay: Arc<Relay>,
 }
 
-impl Pacing {
-    pub fn new(store: &Store, ack: &AckPipeline) -> Pacing {
-        Pacing {
+impl BatchTracker {
+    pub fn new(store: &Store, ack: &AckPipeline) -> BatchTracker {
+        BatchTracker {
             store: store.clone(),
             ack: ack.clone(),
             batches: Arc::default(),
-            paces: Arc::default(),
+            sizes: Arc::default(),
             relay: Arc::default(),
         }
     }
@@ -87,15 +87,15 @@ impl Pacing {
 
     /// Returns the size of the group's next batch, before any upper limit.
     pub fn batch(&self, group: GroupId, is_ordered: bool) -> i64 {
-        self.paces.lock().get(&(group, is_ordered)).copied().unwrap_or(Pace::initial(is_ordered)).batch()
+        self.sizes.lock().get(&(group, is_ordered)).copied().unwrap_or(BatchSize::initial(is_ordered)).get()
     }
 
-    fn adjust(&self, group: GroupId, lease: LeaseId, change: impl FnOnce(&mut Pace)) {
+    fn adjust(&self, group: GroupId, lease: LeaseId, change: impl FnOnce(&mut BatchSize)) {
         let is_ordered = !lease.is_unordered();
-        let mut paces = self.paces.lock();
-        change(paces.entry((group, is_ordered)).or_insert(Pace::initial(is_ordered)));
-        if paces.len() > GROUPS_MAX {
-            paces.pop_front();
+        let mut sizes = self.sizes.lock();
+        change(sizes.entry((group, is_ordered)).or_insert(BatchSize::initial(is_ordered)));
+        if sizes.len() > GROUPS_MAX {
+            sizes.pop_front();
         }
     }
 
@@ -112,7 +112,7 @@ impl Pacing {
         let now = Instant::now();
         // A redelivery is the only sign of an expiry, or of a failure that another broker has handled.
         if is_repeat && size > 1 {
-            self.adjust(group, id, |pace| pace.shrink(size));
+            self.adjust(group, id, |next| next.shrink(size));
         }
         let mut batches = self.batches.lock();
         batches.insert(
@@ -246,12 +246,12 @@ impl Pacing {
         }
         // A message that fails alone says nothing about the size of batches.
         batch.has_failed |= progress.has_failed && batch.size > 1;
-        self.adjust(batch.group, lease, |pace| {
+        self.adjust(batch.group, lease, |next| {
             if progress.acked > 0 {
-                pace.acked(batch.acked.max(batch.implied), batch.took, batch.lease);
+                next.acked(batch.acked.max(batch.implied), batch.took, batch.lease);
             }
             if batch.has_failed || progress.is_late && progress.acked == 0 {
-                pace.shrink(batch.size);
+                next.shrink(batch.size);
             }
         });
     }

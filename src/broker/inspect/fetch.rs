@@ -13,8 +13,7 @@ use super::log::{Record, SpanRequest};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::{Limits, LongPollSlot};
-use crate::broker::ready::{Parked, Parking};
-use crate::broker::ready::{ReadyIndex, WakeKey};
+use crate::broker::ready::{Parked, Parking, WakeKey};
 use crate::ids::{Offset, QueueName, TenantId};
 use crate::pinning;
 pub use crate::store::database::row_meter;
@@ -31,7 +30,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct LogReaders {
     pub inspection: Inspection,
-    pub ready: ReadyIndex,
     /// Limits the number of waiting readers on this broker.
     pub parking: Parking,
     /// Limits the number of waiting readers per tenant.
@@ -108,7 +106,7 @@ impl LogReaders {
     }
 
     pub(super) fn park(&self, keys: Vec<WakeKey>) -> BrokerResult<Parked> {
-        self.parking.park(Vec::new(), &self.ready, keys, None, None)
+        self.parking.park(Vec::new(), keys, None, None)
     }
 
     pub(super) async fn wait(&self, parked: &Parked, until: Instant) {

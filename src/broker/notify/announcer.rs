@@ -38,14 +38,15 @@ impl Announcer {
         if self.should_notify_peers() {
             let mut is_routine = true;
             let assign = |append: &Appended| {
-                let (assignments, is_served_here) = self.ready.assign_appended(*append, landed.handed_over());
+                let (assignments, is_served_here) = self.ready.peers.assign_appended(*append, landed.handed_over());
+                self.ready.appended(*append, landed.handed_over(), &assignments);
                 is_routine &= is_served_here;
                 (*append, assignments)
             };
             let assigned = landed.partitions().iter().map(assign).collect();
             self.outbox.enqueue_appended(assigned, Urgency::routine_if(is_routine));
         } else {
-            self.ready.appended_except(landed.partitions(), landed.handed_over());
+            landed.partitions().iter().for_each(|append| self.ready.appended(*append, landed.handed_over(), &[]));
         }
     }
 
@@ -89,7 +90,7 @@ impl ReleaseListener for Announcer {
             return self.ready.released(group, partition, release);
         }
         let returned = |is_ack| {
-            let broker = self.ready.assign_returned(group);
+            let broker = self.ready.peers.assign_returned(group);
             let details =
                 Details { assigned: vec![Assignment(group.0, partition.0, broker)], is_ack, ..Details::default() };
             self.outbox.enqueue_with(Notification::Returned(group.0, partition.0, 0), details);
@@ -101,7 +102,7 @@ impl ReleaseListener for Announcer {
         };
         let broker = match release {
             Release::Finished(lease) => released(Urgency::routine_if(
-                lease.is_some_and(|lease| self.ready.has_granted(group, partition, lease)),
+                lease.is_some_and(|lease| self.ready.peers.has_granted(group, partition, lease)),
             )),
             Release::Redeliver => returned(None),
             Release::Changed(Change { is_ack, is_awaited: true }) => returned(Some(is_ack)),
@@ -109,6 +110,6 @@ impl ReleaseListener for Announcer {
             Release::Changed(Change { is_ack: false, .. }) => released(Urgency::Urgent),
         };
         // This may offer the partition, and the other brokers must learn of the release first.
-        self.ready.released_among_peers(group, partition, release, broker);
+        self.ready.peers.released(group, partition, release, broker);
     }
 }

@@ -43,7 +43,7 @@ impl Peers {
                 self.forget_catalog();
             }
             if has_changed || is_requested {
-                self.walks().everything();
+                self.ready().rescans.everything();
                 inner.is_catching_up.store(false, Ordering::Release);
             }
             if has_changed && settled < seen {

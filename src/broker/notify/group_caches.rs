@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::autopilot::batches::Pacing;
+use crate::broker::autopilot::batches::BatchTracker;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::Release;
@@ -17,7 +17,7 @@ pub struct GroupCaches {
     pub ready: ReadyIndex,
     /// Holds the lease registry.
     pub ack: AckPipeline,
-    pub pacing: Pacing,
+    pub pacing: BatchTracker,
     /// Tracks the queues whose statistics are outdated.
     pub activity: Arc<Activity>,
 }

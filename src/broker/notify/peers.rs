@@ -26,7 +26,6 @@ use crate::broker::error::BrokerResult;
 use crate::broker::messages::appended::Appended;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::ReadyRescans;
 use crate::broker::ready::Release;
 use crate::ids::{GroupId, LeaseMark, PartitionId, QueueId, QueueName};
 use crate::store::notify::brokers::Notifications;
@@ -66,7 +65,6 @@ pub(super) struct Inner {
     pub(super) store: Store,
     pub(super) queues: QueueDirectory,
     pub(super) memory: GroupCaches,
-    walks: ReadyRescans,
     pub(super) outbox: Arc<Outbox>,
     switch_rounds: SwitchRounds,
     pub(super) presence: Mutex<Presence>,
@@ -81,14 +79,7 @@ pub(super) struct Inner {
 }
 
 impl Peers {
-    pub fn new(
-        name: String,
-        store: Store,
-        queues: QueueDirectory,
-        memory: GroupCaches,
-        walks: ReadyRescans,
-        outbox: Arc<Outbox>,
-    ) -> Peers {
+    pub fn new(name: String, store: Store, queues: QueueDirectory, memory: GroupCaches, outbox: Arc<Outbox>) -> Peers {
         let id = outbox.from();
         let inner = Inner {
             id,
@@ -96,7 +87,6 @@ impl Peers {
             store,
             queues,
             memory,
-            walks,
             outbox,
             switch_rounds: SwitchRounds::default(),
             presence: Mutex::new(Presence::new(id)),
@@ -106,11 +96,6 @@ impl Peers {
             staged: Notify::new(),
         };
         Peers { inner: Arc::new(inner) }
-    }
-
-    /// Returns the handle that requests a rescan of queues, after a notification may have been lost.
-    pub fn walks(&self) -> &ReadyRescans {
-        &self.inner.walks
     }
 
     /// Whether this broker takes the work that all could do. Brokers can briefly disagree, so the others must check later.
@@ -139,7 +124,7 @@ impl Peers {
         self.inner.presence.lock().positions().into_iter().find_map(|(id, number)| (id == from).then_some(number))
     }
 
-    /// Exposes the index that notifications update to tests, which wait for its state.
+    /// The index that notifications update.
     pub fn ready(&self) -> &ReadyIndex {
         &self.inner.memory.ready
     }
@@ -218,7 +203,7 @@ impl Peers {
     pub async fn heartbeat(&self) -> StoreResult<()> {
         let others = self.inner.store.heartbeat(self.inner.id, &self.inner.name).await?;
         metrics::gauge!(crate::metrics::PEERS).set(others as f64);
-        self.inner.memory.ready.set_brokers(1 + others as usize);
+        self.inner.memory.ready.peers.set_brokers(1 + others as usize);
         self.set_peers(others > 0);
         Ok(())
     }
@@ -242,13 +227,13 @@ impl Peers {
     }
 
     fn set_peers(&self, any: bool) {
-        self.inner.memory.ready.set_peers(any);
+        self.inner.memory.ready.peers.set_any(any);
         self.update_listener_health();
     }
 
     fn update_listener_health(&self) {
-        self.inner
-            .walks
+        self.ready()
+            .rescans
             .set_disconnected(self.inner.memory.ready.has_peers() && self.inner.presence.lock().is_listener_down());
     }
 
@@ -302,7 +287,7 @@ impl Peers {
                             (presence.remove_silent(now), presence.is_echo_overdue(now))
                         };
                         if !silent.is_empty() {
-                            silent.iter().for_each(|id| self.inner.memory.ready.forget_demand_of((*id).into()));
+                            silent.iter().for_each(|id| self.inner.memory.ready.peers.demand.forget((*id).into()));
                             let silent = silent.len();
                             metrics::counter!(crate::metrics::PEER_SILENCES).increment(silent as u64);
                             tracing::info!(silent, "other brokers stopped sending notifications; reloading caches and scanning partitions");
@@ -413,18 +398,18 @@ impl Peers {
 
     fn apply(&self, from: Uuid, word: Notification, mut details: Details) {
         let (ready, offered) = (&self.inner.memory.ready, std::mem::take(&mut details.offered));
-        ready.record_demand(from.into(), &details.waiting);
+        ready.peers.demand.record(from.into(), &details.waiting);
         details.acks.iter().for_each(|report| self.inner.memory.pacing.record_relayed(report));
         if details.is_last {
-            ready.forget_demand_of(from.into());
+            ready.peers.demand.forget(from.into());
         }
         self.apply_word(from, word, details);
-        ready.offered(&offered);
+        ready.peers.offered(&offered);
     }
 
     fn apply_word(&self, from: Uuid, word: Notification, details: Details) {
         match word {
-            Notification::Hello => self.inner.memory.ready.repeat_demand(),
+            Notification::Hello => self.inner.memory.ready.peers.demand.repeat_reports(),
             Notification::Beat => {
                 let partitions: Vec<PartitionId> = details.expired.into_iter().map(PartitionId).collect();
                 details.queue.inspect(|queue| self.inner.memory.ready.expired(QueueId(*queue), &partitions));
@@ -436,23 +421,23 @@ impl Peers {
                 let appended: Vec<Appended> = partitions.into_iter().map(append).collect();
                 self.inner.outbox.hurry_releases(&appended);
                 self.inner.memory.activity.appended_elsewhere(&appended);
-                self.inner.memory.ready.appended_elsewhere(&appended, &details.assigned);
+                appended.iter().for_each(|append| self.ready().appended(*append, &[], &details.assigned));
             }
             Notification::LandedWidely(queue) => {
                 self.inner.queues.label_changes().note_announced(QueueId(queue));
-                self.inner.walks.queue(QueueId(queue));
+                self.ready().rescans.queue(QueueId(queue));
             }
             Notification::Released(group, partitions) => {
                 for (nth, id) in partitions.into_iter().enumerate() {
                     let lease = details.leases.get(nth).copied().flatten().map(LeaseMark);
                     let release = details.changed(false).unwrap_or(Release::Finished(lease));
-                    self.inner.memory.ready.released_among_peers(GroupId(group), PartitionId(id), release, None);
+                    self.ready().peers.released(GroupId(group), PartitionId(id), release, None);
                 }
             }
             Notification::Returned(group, partition, wait_ms) => {
                 let release = details.changed(true).unwrap_or(Release::after(Duration::from_millis(wait_ms)));
                 let broker = details.assigned.first().and_then(|assigned| assigned.2);
-                self.inner.memory.ready.released_among_peers(GroupId(group), PartitionId(partition), release, broker);
+                self.ready().peers.released(GroupId(group), PartitionId(partition), release, broker);
             }
             Notification::Emptied(queues) => {
                 self.inner.memory.ready.partitions_removed(&queues.into_iter().map(QueueId).collect::<Vec<_>>());
@@ -463,7 +448,7 @@ impl Peers {
                 if let Some(id) = self.inner.queues.forget(name.borrow()).or(details.queue.map(QueueId)) {
                     self.inner.memory.ready.options_changed(id, details.keeps_waits);
                 }
-                self.inner.memory.ready.wake_named(name.borrow());
+                self.inner.memory.ready.keyed.wake_named(name.borrow());
             }
             Notification::Deleted(name, id) => {
                 let cached = self.inner.queues.forget(QueueName::from(name).borrow());

@@ -62,12 +62,12 @@ impl Peers {
                 () = stop.cancelled() => break,
                 () = outbox.filled(Urgency::Urgent) => false,
                 () = routine => false,
-                () = ready.wait_until_peers_are_needed() => false,
+                () = ready.peers.needed.notified() => false,
                 () = tokio::time::sleep(REVIEW_EVERY) => true,
             };
             if ready.has_peers() && reviewed_at.elapsed() >= REVIEW_EVERY {
                 reviewed_at = Instant::now();
-                if (ready.review_demand() || sent_at.elapsed() >= BEAT_EVERY) && is_idle {
+                if (ready.peers.demand.review_reports(&ready.groups) || sent_at.elapsed() >= BEAT_EVERY) && is_idle {
                     outbox.enqueue(Notification::Beat);
                 }
             }
@@ -85,7 +85,7 @@ impl Peers {
             let sending = async {
                 self.send().await;
                 // Nothing may follow the last notification.
-                self.inner.memory.ready.take_demand_reports();
+                self.ready().peers.demand.take_reports(&self.ready().groups);
                 self.inner.outbox.enqueue_with(Notification::Beat, Details { is_last: true, ..Details::default() });
                 self.send().await;
             };
@@ -96,7 +96,8 @@ impl Peers {
     /// Returns whether there was anything to send.
     async fn send(&self) -> bool {
         let (ready, store) = (&self.inner.memory.ready, &self.inner.store);
-        let payloads = self.inner.outbox.take(&ready.take_offers(), || ready.take_demand_reports());
+        let payloads =
+            self.inner.outbox.take(&ready.peers.take_offers(), || ready.peers.demand.take_reports(&ready.groups));
         if payloads.is_empty() {
             return false;
         }

@@ -25,9 +25,9 @@ impl Peers {
             return Ok(());
         }
         let ready = &self.inner.memory.ready;
-        ready.wake_whole(queue.id);
-        for group in ready.groups().into_iter().filter(|group| group.queue == queue.id) {
-            ready.rescan(&group).await?;
+        ready.keyed.wake_whole(queue.id);
+        for group in ready.groups.all_with_named().into_iter().filter(|group| group.queue == queue.id) {
+            ready.scanner.rescan(&group).await?;
         }
         self.announce_queue(queue.id);
         Ok(())

@@ -146,7 +146,7 @@ impl Discovery {
         }
         let rows = self.groups.register_all(&page, &feed.group, wanted).await?;
         let registered: Vec<_> =
-            rows.iter().map(|(queue, row)| (self.ready.group_without_scan(*queue, row.id), row.conflation)).collect();
+            rows.iter().map(|(queue, row)| (self.ready.groups.get_or_create(*queue, row.id), row.conflation)).collect();
         let unscanned: Vec<_> =
             registered.iter().map(|(group, _)| group.clone()).filter(|group| !group.is_scanned()).collect();
         if !unscanned.is_empty() {
@@ -159,7 +159,7 @@ impl Discovery {
                 self.store.seed_cursors(&unsure, SeedWait::Long).await?;
                 candidates = self.store.first_partitions(&keys, PARTITIONS_EACH).await?;
             }
-            self.ready.seed_groups(&unscanned, candidates, PARTITIONS_EACH).await?;
+            self.ready.scanner.seed(&unscanned, candidates, PARTITIONS_EACH).await?;
         }
         for queue in page.iter().filter(|queue| !rows.iter().any(|(registered, _)| registered == *queue)) {
             feed.remove(*queue);
@@ -292,7 +292,7 @@ pub(super) async fn lease(
             feed.put_back(&visit);
             break;
         }
-        let batch = if conflating { sizes.batch } else { leaser.autopilot.sizes(request, &queue, group).batch };
+        let batch = if conflating { sizes.batch } else { request.sizes_with(&leaser.autopilot, &queue, group).batch };
         let batch = sweep.higher_priority().and(request.low_priority_batch).map_or(batch, |most| batch.min(most));
         let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width(conflating) - taken };
         let source = Source { request, queue: &queue, group, conflating, shared_lease };
@@ -305,7 +305,7 @@ pub(super) async fn lease(
         // An unordered queue looks empty while the next pop leases from its only partition. If it were unlisted
         // then, further pops would take messages of a lower priority.
         if !is_served || queue.options.ordered || !feed.has_priorities() {
-            group.settle_listing(feed);
+            feed.settle(group);
         }
         claimed?;
         if claims.is_before_suspect {

@@ -19,7 +19,6 @@
 //! Imports run one way: `poll`, `by_label`, `deliver`, `claim`, and then the files that hold plain data or one statement.
 //! The futures of rare steps are boxed, so that they do not enlarge the future of every pop.
 
-pub mod autopilot;
 mod by_label;
 mod claim;
 mod deliver;
@@ -39,5 +38,6 @@ pub use deliver::{Deliverer, SetbackReads, Skipping};
 pub use follow_ups::FollowUpChecks;
 pub use limits::Allowances;
 pub use poll::{PartitionLookups, PopCall, PopPath};
-pub use request::{BATCH_MAX, Delegated, PopRequest, ReceiveRules, Scope, Sizes, TIMEOUT_MAX, WorkerRules};
+pub use crate::broker::autopilot::Delegated;
+pub use request::{BATCH_MAX, PopRequest, ReceiveRules, Scope, Sizes, TIMEOUT_MAX, WorkerRules};
 pub use response::{PopDelivery, Popped, Unfinished};

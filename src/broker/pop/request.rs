@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::catalog::queues::Queue;
+use crate::broker::autopilot::{Autopilot, Delegated};
+use crate::broker::ready::ReadyGroup;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::catalog::queues::lease_seconds;
 use crate::ids::{QUEUE_MODE_GROUP, QueueName, TenantId};
@@ -92,6 +95,12 @@ pub struct WorkerRules {
 }
 
 impl PopRequest {
+    /// Returns how many messages and partitions the pop may take from this queue, unless its group has conflation.
+    pub(super) fn sizes_with(&self, autopilot: &Autopilot, queue: &Queue, group: &ReadyGroup) -> Sizes {
+        let choice = autopilot.choose(self.delegated, self.sizes.batch, self.auto_ack, queue, group);
+        Sizes { batch: choice.batch, partitions: choice.partitions.or(self.sizes.partitions) }
+    }
+
     /// The length in seconds of this pop's leases on a queue.
     pub fn lease_seconds_on(&self, options: &QueueOptions) -> i64 {
         let yields = self.worker.prefers_lease_time && !self.auto_ack && options.has_declared_lease();
@@ -143,11 +152,3 @@ impl Sizes {
     }
 }
 
-/// Which limits of a pop the client lets the broker choose (`autopilot=true`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Delegated {
-    pub batch: bool,
-    pub partitions: bool,
-    /// Whether the response reports the choice. Queen MQ does so only for a named group's pop of a whole queue.
-    pub is_reported: bool,
-}

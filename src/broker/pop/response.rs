@@ -1,6 +1,6 @@
 //! The result of a pop, from which the HTTP layer builds its response.
 
-use super::autopilot::Chosen;
+use crate::broker::autopilot::Chosen;
 use super::delivery::Delivered;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::groups::Policy;

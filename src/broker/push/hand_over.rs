@@ -1,4 +1,4 @@
-//! Lets a push lease its new messages to waiting pops in the statement that stores them (`ready/hand_over.rs`). This
+//! Lets a push lease its new messages to waiting pops in the statement that stores them (`ready/waiters/reservation.rs`). This
 //! file chooses the leases, and passes them to the pops after the commit.
 //!
 //! A flush fills the pop that has waited longest, up to its batch and its number of partitions, and then the next one.

@@ -177,7 +177,7 @@ impl Batch for Shard {
 
     async fn run(&self, worker: &mut Worker, jobs: Vec<PushJob>) -> Vec<PushJob> {
         let Worker { memory, side, brokers } = worker;
-        *brokers = self.announcer.ready().brokers();
+        *brokers = self.announcer.ready().peers.brokers();
         if side.has_ended() {
             side.join(memory, &self.arrivals).await;
         }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::autopilot::batches::Pacing;
+use crate::broker::autopilot::batches::BatchTracker;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::Limits;
@@ -70,7 +70,7 @@ pub struct StagedWork {
     pub fusion: PushFusion,
     /// The ack pipeline, which must be told when the SQL function `queen.ack` has changed a lease.
     pub ack: AckPipeline,
-    pub pacing: Pacing,
+    pub pacing: BatchTracker,
     /// Receives the `NOTIFY` with which applications wake the brokers.
     pub peers: Peers,
     pub activity: Arc<Activity>,

@@ -267,7 +267,7 @@ impl Transfers {
             self.queues.label_changes().changed();
             self.peers.configured(name, None, false);
             self.known.activity.edited(id);
-            self.known.ready.wake_named(name);
+            self.known.ready.keyed.wake_named(name);
         }
     }
 }

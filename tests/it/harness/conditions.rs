@@ -24,7 +24,9 @@ impl Broker {
         eventually(PATIENCE, async move || {
             let ready = self.ready();
             let waiting: usize = ready.waiting_by_group().iter().map(|(_, pops)| pops).sum();
-            waiting == pops && ready.size().0 == 0 && ready.groups().iter().all(|group| group.is_scanned())
+            waiting == pops
+                && ready.size().0 == 0
+                && ready.groups.all_with_named().iter().all(|group| group.is_scanned())
         })
     }
 
@@ -33,7 +35,7 @@ impl Broker {
     pub fn wait_until_settled_with(&self, pops: usize) -> impl Future<Output = ()> {
         eventually(PATIENCE, async move || {
             let waiting: usize = self.ready().waiting_by_group().iter().map(|(_, pops)| pops).sum();
-            waiting == pops && self.ready().unchecked_groups().is_empty()
+            waiting == pops && self.ready().groups.unchecked(usize::MAX).is_empty()
         })
     }
 
@@ -45,12 +47,12 @@ impl Broker {
     /// Scans the queues of up to 100 groups, and returns how many partitions with deliverable messages only a scan has
     /// ever found.
     pub async fn count_fallbacks(&self) -> Result<u64, String> {
-        for group in self.ready().groups().iter().filter(|group| group.is_scanned()).take(100) {
-            let scanned = tokio::time::timeout(PATIENCE, self.ready().rescan(group)).await;
+        for group in self.ready().groups.all_with_named().iter().filter(|group| group.is_scanned()).take(100) {
+            let scanned = tokio::time::timeout(PATIENCE, self.ready().scanner.rescan(group)).await;
             scanned.map_err(|_| "a scan timed out")?.map_err(|error| format!("a scan failed: {error}"))?;
         }
         // A dropped group gets no ticks, and so never decides.
-        let counts = async || self.ready().groups().iter().map(|group| group.fallbacks()).sum();
+        let counts = async || self.ready().groups.all_with_named().iter().map(|group| group.fallbacks()).sum();
         Ok(super::eventually_some(PATIENCE, counts).await)
     }
 
@@ -58,7 +60,7 @@ impl Broker {
     #[track_caller]
     pub fn wait_until_queue_is_awaited(&self, queue: &str) -> impl Future<Output = ()> {
         let key = WakeKey::Queue(QueueName { tenant: TenantId::DEFAULT, name: queue.to_owned() });
-        eventually(PATIENCE, async move || self.ready().keyed().has(&key))
+        eventually(PATIENCE, async move || self.ready().keyed.has(&key))
     }
 
     /// Waits until this broker counts this many waiting consumers on all brokers, in the groups that have popped here.
@@ -66,7 +68,7 @@ impl Broker {
     pub fn wait_until_it_counts_consumers(&self, consumers: usize) -> impl Future<Output = ()> {
         eventually(PATIENCE, async move || {
             let ready = self.ready();
-            ready.groups().iter().map(|group| ready.consumers(group, 0)).sum::<usize>() == consumers
+            ready.groups.all_with_named().iter().map(|group| ready.consumers(group, 0)).sum::<usize>() == consumers
         })
     }
 

@@ -24,8 +24,9 @@ async fn a_fifo_group_continues_after_a_delete_before_a_delayed_message() {
     broker.db.execute(age).await;
     broker.recheck_deadlines();
     // A receive searches such a small queue itself, which would hide what the broker knows.
-    let is_listed =
-        async || broker.internals().peers().ready().groups().iter().any(|group| group.supply_and_demand().0 > 0);
+    let is_listed = async || {
+        broker.internals().peers().ready().groups.all_with_named().iter().any(|group| group.supply_and_demand().0 > 0)
+    };
     eventually(PATIENCE, is_listed).await;
     let first = sqs.receive("q.fifo", json!({ "WaitTimeSeconds": 10, "MaxNumberOfMessages": 1 })).await.unwrap();
     assert_eq!(bodies(&first), ["first"]);

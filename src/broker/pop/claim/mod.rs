@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 
-use super::autopilot::Autopilot;
+use crate::broker::autopilot::Autopilot;
 use super::delivery::ClaimedSpan;
 use super::limits::{Allowances, Budget, RATE_WAIT_MIN};
 use super::request::{PopRequest, ReceiveRules, Scope};
@@ -136,7 +136,7 @@ impl Leaser {
     ) -> BrokerResult<()> {
         let Source { request, queue, group, .. } = source;
         // A pop that waited for the scan during its round would keep long polls from timing out.
-        if !group.is_scanned() && !self.ready.await_scan(group, claims.deadline.scan_wait()).await? {
+        if !group.is_scanned() && !self.ready.scanner.await_first(group, claims.deadline.scan_wait()).await? {
             return Ok(());
         }
         let Some(mut share) = self.allowances.share(queue, group, *budget).await? else {
@@ -305,7 +305,7 @@ impl Leaser {
         let is_shared = self.is_paced(request, false);
         let took = loop {
             let is_last =
-                group.is_scanned() || !Box::pin(self.ready.await_scan(group, claims.deadline.scan_wait())).await?;
+                group.is_scanned() || !Box::pin(self.ready.scanner.await_first(group, claims.deadline.scan_wait())).await?;
             let take = Take { queue: queue.clone(), group: group.clone(), demand, is_shared, receiving: None };
             let took = match &request.receive {
                 None => self.takes.take(take).await?,
@@ -363,7 +363,7 @@ impl Leaser {
 
     /// Whether the broker chooses the size of the pop's batch.
     fn is_paced(&self, request: &PopRequest, conflating: bool) -> bool {
-        !conflating && self.autopilot.chooses_batch(request)
+        !conflating && self.autopilot.chooses_batch(request.delegated)
     }
 }
 

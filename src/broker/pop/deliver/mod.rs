@@ -24,7 +24,7 @@ use crate::broker::ack::outcome::Change;
 use crate::broker::ack::registry::unordered::MessagesGrant;
 use crate::broker::ack::undelivered::{LeaseReturns, Spent, Undelivered};
 use crate::broker::ack::{AckPipeline, Fingerprint, LeaseGrant, Release};
-use crate::broker::autopilot::batches::Pacing;
+use crate::broker::autopilot::batches::BatchTracker;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -56,7 +56,7 @@ pub struct Deliverer {
     pub memory: Memory,
     /// Keeps the granted leases in its registry, to speed up their acks.
     pub ack: AckPipeline,
-    pub pacing: Pacing,
+    pub pacing: BatchTracker,
     pub setbacks: SetbackReads,
     pub follow_up_checks: FollowUpChecks,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
@@ -246,7 +246,7 @@ impl Deliverer {
         let (options, claimed) = (&part.span.queue.options, &part.span.claimed);
         // On an ordered queue, several messages in one lease also show that the partition is busy.
         let holds_up_nothing = claimed.lease_id.is_unordered()
-            || (self.ready.record_delivery(part.span.group, claimed.partition) && claimed.first == claimed.last);
+            || (self.ready.groups.record_delivery(part.span.group, claimed.partition) && claimed.first == claimed.last);
         // Suspects and stuck partitions wait for the end of a redelivery.
         let is_redelivery = claimed.attempt > 1 || claimed.is_suspect;
         holds_up_nothing

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use chrono::TimeDelta;
 use tokio_util::sync::CancellationToken;
 
-use super::autopilot::Autopilot;
+use crate::broker::autopilot::Autopilot;
 use super::by_label::{self, Discovery};
 use super::claim::{Claims, Leaser, Source, check_conflation};
 use super::deliver::{Deliverer, Served};
@@ -29,7 +29,7 @@ use crate::broker::catalog::groups::{GroupDirectory, Policy, Subscriber};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
-use crate::broker::ready::gathering::{self, Wanted};
+use crate::broker::ready::Wanted;
 use crate::broker::ready::{Parking, ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::recent_pops::PopKey;
@@ -150,7 +150,7 @@ impl PopPath {
             call.tenant_slot = self.limits.of(call.request.scope.tenant()).map(|limited| limited.park()).transpose()?;
         }
         loop {
-            let parked = self.parking.park(empty.groups, &self.ready, empty.keys, empty.feed, empty.terms)?;
+            let parked = self.parking.park(empty.groups, empty.keys, empty.feed, empty.terms)?;
             let mut again_after = empty.again_after;
             // An event such as the creation of the queue may have happened before this pop joined the wait list. Poll
             // once more, so that the event is not missed.
@@ -286,7 +286,7 @@ impl PopPath {
         }
         let is_named = request.scope.partition().is_some();
         let again_after = (is_named && self.ready.removals() != removals).then_some(Duration::ZERO);
-        let sizes = if conflating { request.sizes } else { self.autopilot.sizes(request, &queue, &group) };
+        let sizes = if conflating { request.sizes } else { request.sizes_with(&self.autopilot, &queue, &group) };
         let sizes = if is_named { Sizes { partitions: Some(1), ..sizes } } else { sizes };
         let budget = Budget { messages: sizes.batch, partitions: sizes.width(conflating) };
         if queue.options.min_pop_wait_time > 0 && !is_named {
@@ -298,7 +298,7 @@ impl PopPath {
         let gone = claims.gone;
         Ok(match (self.deliverer.serve(request, claims).await?, gone) {
             (Served::Messages(delivery), _) => {
-                let chosen = if conflating { None } else { self.autopilot.chosen(request, sizes, &group) };
+                let chosen = if conflating { None } else { self.autopilot.chosen(request.delegated, request.wait, (sizes.batch, sizes.width(false)), &group) };
                 Attempt::Served(Popped { delivery: Some(delivery), policy, chosen, unfinished: None })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
@@ -481,7 +481,7 @@ impl PopPath {
             let wait = Duration::from_millis(u64::try_from(queue.options.min_pop_wait_time).unwrap_or(0));
             let until = call.deadline.min(Instant::now() + wait);
             let wanted = Wanted { batch, partitions, delay_seconds: queue.options.delayed_processing, until };
-            let waited = gathering::gather(&self.store, &self.ready, group, wanted, &self.stop).await?;
+            let waited = self.ready.gather(group, wanted, &self.stop).await?;
             waited.into_iter().for_each(|waited| meter().fill_waited(waited));
         }
         Ok(self.queues.find_by_id(queue.id).await?.unwrap_or(queue))
@@ -521,11 +521,11 @@ impl PopPath {
     async fn await_checks(&self, empty: &EmptyPoll) -> BrokerResult<bool> {
         let Some(feed) = &empty.feed else {
             let is_named = empty.groups.iter().any(|group| group.partition.is_some());
-            return Ok(!is_named && self.ready.await_checks(&empty.groups).await?);
+            return Ok(!is_named && self.ready.checker.await_checks(&empty.groups).await?);
         };
-        let mut groups = self.ready.unchecked_groups();
+        let mut groups = self.ready.groups.unchecked(usize::MAX);
         groups.retain(|group| feed.includes(group));
-        Ok(self.ready.await_checks(&groups).await? || feed.ready() > 0)
+        Ok(self.ready.checker.await_checks(&groups).await? || feed.ready() > 0)
     }
 
     /// Whether the pop must fail instead of waiting or reporting an empty queue, because other brokers may have stored
