@@ -36,6 +36,7 @@ const SHOWN_MAX: usize = 20;
 /// The backlog of one consumer group in one queue.
 #[derive(Clone, Debug)]
 pub struct GroupLag {
+    pub id: GroupId,
     pub queue: String,
     pub group: String,
     /// The number of messages that the group has not completed.
@@ -157,6 +158,7 @@ impl GroupLags {
                 };
                 let deliverable = if group.is_held || messages == 0 { Deliverable::default() } else { deliverable };
                 Some(GroupLag {
+                    id: group.id,
                     queue: snapshot.name.clone(),
                     group: group.name.clone(),
                     messages,

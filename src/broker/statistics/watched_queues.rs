@@ -28,7 +28,7 @@ const GROUPS_MAX: usize = 20_000;
 
 /// Escapes a queue or group name for use as a Prometheus label value, by doubling every backslash. The exporter leaves
 /// `\\` and `\"` unchanged, so two different names could otherwise produce the same label.
-fn label_value(name: &str) -> String {
+pub(super) fn label_value(name: &str) -> String {
     name.replace('\\', r"\\")
 }
 
@@ -208,6 +208,11 @@ impl WatchedQueues {
                 names.insert(name, counters);
             }
         }
+    }
+
+    /// Returns the id, queue name and name of each consumer group that has gauges.
+    pub(super) fn groups(&self) -> Vec<(GroupId, String, String)> {
+        self.sample.lock().lags.iter().map(|lag| (lag.id, lag.queue.clone(), lag.group.clone())).collect()
     }
 
     /// Renders the per-queue gauges as Prometheus text, or nothing if they are not loaded yet. Each scrape uses a new
