@@ -1,6 +1,7 @@
 //! Declares every Prometheus metric with its name, kind, buckets, labels and help text.
 //!
 //! All label values are declared too (`metrics/labels.rs`), so every series exists from startup with the value zero.
+//! The exceptions are those of queues, groups and SQL statements, on whose first increment no alert may depend.
 //! Each module updates its own counters, and gauges are read when Prometheus scrapes the broker (`broker/gauges.rs`).
 //! `tests/dashboards.rs` checks that the code, documentation, dashboards and alerts all refer to the same metrics.
 //!
@@ -274,7 +275,7 @@ metrics! {
     POOL_ACTIVE = Gauge "queen_db_pool_active", "Connections to PostgreSQL that are in use.";
     POOL_MAX = Gauge "regent_db_pool_max", "Limit on pooled connections to PostgreSQL.";
     CONNECTIONS_OPENED = Counter "regent_db_connections_opened_total", "Connections to PostgreSQL opened since the process started.";
-    STATEMENT_SECONDS_TOTAL = Histogram(STATEMENT_SECONDS) "regent_db_statement_seconds" ["statement" STATEMENTS], "Duration of round trips to PostgreSQL, by statement. The wait for a connection is included in a standalone statement and in the first statement of a transaction.";
+    STATEMENT_SECONDS_TOTAL = Histogram(STATEMENT_SECONDS) "regent_db_statement_seconds" ["statement" STATEMENTS_RUN], "Duration of round trips to PostgreSQL, by statement. The wait for a connection is included in a standalone statement and in the first statement of a transaction.";
     VACUUM_BLOCKED_SECONDS = Gauge "regent_db_vacuum_blocked_seconds" ["kind" VACUUM_BLOCKERS, "holder" FREE_TEXT, "fix" FREE_TEXT], "How long the oldest transaction, replication slot or standby of each kind has kept vacuum from removing dead rows. It is 0 while regent doctor has no warning about that kind.";
     STORE_ERRORS = Counter "regent_db_errors_total" ["kind" STORE_ERROR_KINDS], "Failed statements, commits and attempts to get a connection, by kind.";
 }

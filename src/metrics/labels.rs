@@ -168,6 +168,8 @@ pub const PROBLEM_KINDS: &[&str] = &[
     "database_unavailable",
 ];
 pub const SEVERITIES: &[&str] = &["warning", "critical"];
+/// The values of the `statement` label at startup. Each of [`STATEMENTS`] gets its fifteen series when it first runs.
+pub const STATEMENTS_RUN: &[&str] = &[];
 /// The names of SQL statements, which error messages and logs use too (`store::error::Timed`).
 pub const STATEMENTS: &[&str] = &[
     "ack",

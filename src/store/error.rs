@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Instant;
 
 use metrics::{Histogram, histogram};
@@ -279,7 +279,9 @@ pub(crate) trait Timed<T>: Future<Output = Result<T, sqlx::Error>> + Sized {
             let done = self.await;
             span.done(&done);
             let statements = &*STATEMENT_SECONDS;
-            if let Some(seconds) = statements.get(during).or_else(|| statements.get(OTHER)) {
+            if let Some((name, seconds)) = statements.get_key_value(during).or_else(|| statements.get_key_value(OTHER))
+            {
+                let seconds = seconds.get_or_init(|| histogram!(STATEMENT_SECONDS_TOTAL, "statement" => *name));
                 seconds.record(started.elapsed().as_secs_f64());
             }
             done.during(during)
@@ -289,7 +291,6 @@ pub(crate) trait Timed<T>: Future<Output = Result<T, sqlx::Error>> + Sized {
 
 impl<T, F: Future<Output = Result<T, sqlx::Error>>> Timed<T> for F {}
 
-static STATEMENT_SECONDS: LazyLock<HashMap<&'static str, Histogram>> = LazyLock::new(|| {
-    let handle = |name: &&'static str| (*name, histogram!(STATEMENT_SECONDS_TOTAL, "statement" => *name));
-    STATEMENTS.iter().map(handle).collect()
-});
+/// Each histogram is registered when its statement first runs, because most statements never run on a given broker.
+static STATEMENT_SECONDS: LazyLock<HashMap<&'static str, OnceLock<Histogram>>> =
+    LazyLock::new(|| STATEMENTS.iter().map(|name| (*name, OnceLock::new())).collect());

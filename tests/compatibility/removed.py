@@ -3,6 +3,10 @@
 Empty these lists when you record that release.
 """
 
+from pathlib import Path
+
+import interface
+
 # Settings for internal pacing that are now constants, with the aliases of their variables.
 SETTINGS: dict[str, list[str]] = {
     "kv-pool-size": ["QUEEN_KV_POOL_SIZE"],
@@ -30,6 +34,12 @@ NAMES: set[str] = {
     *(f"metric regent_loop_{name} loop: key_indexes" for name in ("passes_total", "restarts_total", "running")),
     # Claims now list the partitions of their leases, so this one is gone too.
     *(f"metric regent_loop_{name} loop: lease_lists" for name in ("passes_total", "restarts_total", "running")),
+    # A statement has series only once it has run.
+    *(
+        name
+        for name in interface.read(Path(__file__).parent / "releases/8438b01/interface.txt")
+        if name.startswith("metric regent_db_statement_seconds statement: ")
+    ),
     # `declare` now refuses the options of Queen MQ that have no effect.
     *(
         f"python {queue}.declare {kind}: {name}"

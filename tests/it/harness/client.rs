@@ -166,6 +166,9 @@ impl Client {
         let of_family = |line: &&str| line.starts_with(&format!("{name} ")) || line.starts_with(&format!("{name}{{"));
         let value = |line: &str| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap();
         let sum = text.lines().filter(of_family).map(value).reduce(|sum, value| sum + value);
+        // A statement has no series until it has run.
+        let is_named = |statement: &&str| name.ends_with(&format!("{{statement=\"{statement}\"}}"));
+        let sum = sum.or_else(|| regent::metrics::STATEMENTS.iter().any(is_named).then_some(0.0));
         sum.unwrap_or_else(|| panic!("the broker has no series {name}"))
     }
 

@@ -70,7 +70,8 @@ async fn an_idle_broker_does_not_poll_and_still_finds_unannounced_messages() {
         let text = client.get("/metrics/prometheus").await.text;
         let value = |series: &str| text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse::<u64>().ok());
         let passes = value(r#"regent_loop_passes_total{loop="staged",result="done"}"#)?;
-        Some((passes, value(r#"regent_db_statement_seconds_count{statement="looking for staged messages"}"#)?))
+        let polls = value(r#"regent_db_statement_seconds_count{statement="looking for staged messages"}"#);
+        Some((passes, polls.unwrap_or(0)))
     };
     let after =
         async |passes| eventually_some(PATIENCE, async || passes_and_polls().await.filter(|now| now.0 > passes)).await;

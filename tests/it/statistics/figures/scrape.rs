@@ -55,11 +55,10 @@ impl Series {
             let suffixes: &[&str] = if metric.kind == Kind::Histogram { &["_bucket", "_sum", "_count"] } else { &[""] };
             rest.is_some_and(|rest| suffixes.contains(&rest))
         };
-        // Buckets are no labels; routes, background tasks and watched queues bring their series with them.
-        let mut labels = self
-            .labels
-            .iter()
-            .filter(|(key, _)| !["le", "route", "loop", "queue", "group", "holder", "fix"].contains(&key.as_str()));
+        // Buckets are no labels; routes, background tasks, statements and watched queues bring their series with them.
+        let mut labels = self.labels.iter().filter(|(key, _)| {
+            !["le", "route", "loop", "statement", "queue", "group", "holder", "fix"].contains(&key.as_str())
+        });
         ALL.iter().find(is_of).is_some_and(|metric| {
             labels.all(|(key, value)| {
                 metric.labels.iter().any(|(k, values)| k == key && values.contains(&value.as_str()))
