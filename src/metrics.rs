@@ -90,6 +90,9 @@ metrics! {
     HTTP_THROTTLED = Counter "regent_http_throttled_total", "Requests delayed because their client sent too many invalid requests.";
     ERRORS = Counter "regent_errors_total" ["kind" ERROR_KINDS], "Requests that were rejected or failed, by kind of error. Errors of single items in a request are not counted.";
 
+    // Messages of all queues, whichever protocol or SQL function carried them.
+    MESSAGES = Counter "regent_messages_total" ["event" MESSAGE_EVENTS], "Messages that were stored, acknowledged or failed, by any route, SQL function or protocol.";
+
     // Metrics of pushes.
     PUSH_REQUESTS = Counter "queen_process_push_requests_total", "Push requests received.";
     PUSH_MESSAGES = Counter "queen_process_push_messages_total", "Messages received in push requests, whether or not they were stored.";
@@ -219,6 +222,9 @@ metrics! {
     QUEUE_PUSHED = Counter "regent_queue_pushed_messages_total" ["queue" QUEUES], "Messages stored by this broker, by watched queue.";
     QUEUE_POPPED = Counter "regent_queue_popped_messages_total" ["queue" QUEUES], "Messages delivered by this broker, by watched queue.";
     QUEUE_ACKED = Counter "regent_queue_acked_messages_total" ["queue" QUEUES, "result" ACK_RESULTS], "Ack items processed by this broker, by watched queue. Messages delivered with autoAck are included.";
+    GROUP_POPPED = Counter "regent_group_popped_messages_total" ["queue" WATCHED, "group" WATCHED], "Messages that this broker delivered to the consumer group.";
+    GROUP_ACKED = Counter "regent_group_acked_messages_total" ["queue" WATCHED, "group" WATCHED, "result" ACK_RESULTS], "Acks of the consumer group on this broker, by any route, SQL function or protocol. Negative and rejected acks count as failure.";
+    GROUP_DEAD_LETTERS = Counter "regent_group_dead_letters_total" ["queue" WATCHED, "group" WATCHED], "Dead letters that this broker stored for the consumer group.";
     QUEUE_RETAINED = Gauge "regent_queue_retained_messages" ["queue" WATCHED], "Messages stored in the queue, whether or not they were consumed.";
     QUEUE_GROWTH = Gauge "regent_queue_growth_bytes_per_day" ["queue" WATCHED], "Recent growth of a queue that has no retention.";
     QUEUE_PENDING = Gauge "regent_queue_pending_messages" ["queue" WATCHED], "Messages in the queue that at least one consumer group has not finished.";

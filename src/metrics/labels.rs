@@ -21,6 +21,8 @@ pub const ERROR_KINDS: &[&str] = &[
 ];
 /// The kinds of database errors, as classified in `store/error.rs`.
 pub const STORE_ERROR_KINDS: &[&str] = &["unavailable", "closed", "outcome_unknown", "refused", "overtaken", "corrupt"];
+/// What happened to a message. `failed` is a negative or rejected ack.
+pub const MESSAGE_EVENTS: &[&str] = &["stored", "acked", "failed"];
 /// The statuses that a producer can get for a pushed message.
 pub const PUSH_STATUS: &[&str] = &["queued", "duplicate", "buffered", "failed"];
 /// The events that are counted for messages in the disk spool.

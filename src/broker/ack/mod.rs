@@ -41,7 +41,6 @@ use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::{Held, Memory};
 use crate::broker::statistics::consumers::ConsumerWatch;
 use crate::broker::statistics::counters::Activity;
-use crate::broker::statistics::totals::Count;
 use crate::config::{Config, FusionConfig};
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use crate::spans;
@@ -231,8 +230,8 @@ impl AckPipeline {
             for (given_up, (partition, _)) in future::join_all(attempts).await.into_iter().zip(chunk) {
                 match given_up {
                     Ok(None) => {}
-                    Ok(Some(queue)) => {
-                        inner.activity.count(Count::DeadLetters, 1);
+                    Ok(Some((queue, group))) => {
+                        inner.activity.dead_lettered(group, 1);
                         inner.activity.touched(queue);
                     }
                     Err(error) => {

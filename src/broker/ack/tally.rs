@@ -15,6 +15,7 @@ use crate::ids::GroupId;
 struct Counts {
     done: u64,
     failed: u64,
+    dead_letters: u64,
     conflated: i64,
 }
 
@@ -24,7 +25,6 @@ struct Counts {
 pub struct Tally {
     groups: BTreeMap<GroupId, Counts>,
     done: u64,
-    dead_letters: u64,
     /// The probes that were rejected as expected, which count neither as done nor as failed.
     pub(super) probes: usize,
 }
@@ -47,11 +47,11 @@ impl Tally {
             }
         }
         self.done += done as u64;
-        self.dead_letters += dead as u64;
         if let Some(id) = settled.group {
             let counts = self.groups.entry(id).or_default();
             counts.done += done as u64;
             counts.failed += failed as u64;
+            counts.dead_letters += dead as u64;
             counts.conflated += results.iter().filter_map(|result| result.conflated).sum::<i64>();
         }
     }
@@ -61,9 +61,9 @@ impl Tally {
         activity.count(Count::AckRequests, 1);
         activity.count(Count::AckSuccess, self.done);
         activity.count(Count::AckFailed, (items as u64).saturating_sub(self.done + self.probes as u64));
-        activity.count(Count::DeadLetters, self.dead_letters);
         for (group, counts) in self.groups {
             activity.acked(group, counts.done, counts.failed);
+            activity.dead_lettered(group, counts.dead_letters);
             activity.conflated(group, counts.conflated);
         }
     }

@@ -10,7 +10,6 @@ use crate::broker::ack::outcome::{Change, LetterSpace, letter_of};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::BrokerResult;
-use crate::broker::statistics::totals::Count;
 use crate::ids::LeaseId;
 use crate::store::StoreError;
 use crate::store::admin::jobs::{CHANGES_MAX, JobOutcome};
@@ -171,15 +170,17 @@ impl Jobs {
         // A failed write may have committed, so its cursors are announced too.
         let cursors: HashSet<_> = changes.iter().map(|(job, _)| ((job.partition, job.group), job.lease_id)).collect();
         let mut letters = 0;
-        for ((_, letter), outcome) in changes.iter().zip(written.iter().flatten()) {
-            letters += u64::from(letter.is_some() && *outcome == JobOutcome::Done);
+        for ((job, letter), outcome) in changes.iter().zip(written.iter().flatten()) {
+            if letter.is_some() && *outcome == JobOutcome::Done {
+                letters += 1;
+                self.activity.dead_lettered(job.group, 1);
+            }
             report.add(*outcome);
         }
         for ((partition, group), lease) in cursors {
             self.ack.settled(partition, Change { group, holder: lease.map(LeaseId), release: Some(Release::ENDED) });
         }
         metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
-        self.activity.count(Count::DeadLetters, letters);
         self.activity.edited(queue.id);
         written?;
         Ok(())

@@ -104,8 +104,11 @@ impl StagedLetters<'_> {
         if letters.is_empty() {
             return Ok(());
         }
-        for queue in self.store.file_staged_letters(&letters).await? {
-            self.activity.count(Count::DeadLetters, 1);
+        for (queue, group) in self.store.file_staged_letters(&letters).await? {
+            match group {
+                Some(group) => self.activity.dead_lettered(group, 1),
+                None => self.activity.count(Count::DeadLetters, 1),
+            }
             self.activity.touched(queue);
         }
         Ok(())

@@ -6,17 +6,21 @@
 use std::collections::BTreeSet;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use dashmap::mapref::one::Ref;
 use foldhash::HashSet;
+use metrics::{Counter, counter, describe_counter};
+use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 
 use super::recent_pops::RecentPops;
 use super::totals::{Count, Totals};
-use super::watched_queues::WatchedQueues;
+use super::watched_queues::{WatchedQueues, label_value};
 use crate::broker::concurrency::counted_map::CountedMap;
 use crate::broker::messages::appended::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
+use crate::metrics as names;
 use crate::store::statistics::minutes::Operations;
 
 /// The maximum number of tracked queues, and of tracked groups. A queue costs about 120 bytes from its first use until
@@ -24,6 +28,9 @@ use crate::store::statistics::minutes::Operations;
 const TRACKED_MAX: usize = 100_000;
 /// The maximum number of recently written partitions that are tracked.
 const RECENT_MAX: usize = 16_384;
+/// An idle group is evicted only this long after its last scrape. Prometheus could mistake counters that restart
+/// between two scrapes for a small increase.
+const KEPT_AFTER_SCRAPE: Duration = Duration::from_mins(10);
 
 /// The counters of one queue since the per-minute statistics were last written.
 #[derive(Debug, Default)]
@@ -60,6 +67,34 @@ pub struct GroupActivity {
     pub ack_failed: AtomicU64,
     /// Messages that conflation skipped without delivering them.
     pub conflated: AtomicU64,
+    series: GroupSeries,
+}
+
+/// The Prometheus counters of one consumer group, which are never reset. Every group has them, so that counting needs
+/// no second lookup, but only the groups that have gauges are exported.
+#[derive(Debug, Default)]
+struct GroupSeries {
+    popped: AtomicU64,
+    acked: AtomicU64,
+    failed: AtomicU64,
+    dead_letters: AtomicU64,
+    scraped_at: Option<Instant>,
+}
+
+/// The Prometheus counters of all queues together. Unlike a sum of per-queue series, they exist from startup, so
+/// `rate()` misses nothing.
+#[derive(Debug)]
+struct MessageCounters {
+    stored: Counter,
+    acked: Counter,
+    failed: Counter,
+}
+
+impl Default for MessageCounters {
+    fn default() -> MessageCounters {
+        let of = |event| counter!(names::MESSAGES, "event" => event);
+        MessageCounters { stored: of("stored"), acked: of("acked"), failed: of("failed") }
+    }
 }
 
 /// The activity that this broker has seen since the statistics were last updated.
@@ -70,6 +105,7 @@ pub struct Activity {
     recent: Mutex<Recent>,
     edited: Mutex<HashSet<QueueId>>,
     totals: Totals,
+    messages: MessageCounters,
     watched: WatchedQueues,
     recent_pops: RecentPops,
 }
@@ -149,6 +185,7 @@ impl Activity {
 
     fn record_stored(&self, queue: QueueId, requests: u64, messages: u64) {
         self.count(Count::PushMessages, messages);
+        self.messages.stored.increment(messages);
         self.watched.pushed(queue, messages);
         self.with_queue(queue, |activity| {
             activity.push_requests.fetch_add(requests, Ordering::Relaxed);
@@ -162,6 +199,7 @@ impl Activity {
         self.watched.popped(queue, group, messages);
         if let Some(activity) = tracked(&self.groups, group) {
             activity.pop_messages.fetch_add(messages, Ordering::Relaxed);
+            activity.series.popped.fetch_add(messages, Ordering::Relaxed);
         }
         self.with_queue(queue, |activity| {
             activity.pop_messages.fetch_add(messages, Ordering::Relaxed);
@@ -180,15 +218,45 @@ impl Activity {
         }
     }
 
-    /// Counts the acks of an ack request, a transaction or an `autoAck` pop. Call it once per request and group.
+    /// Counts acks. Every way to acknowledge must call this, once per request and group.
     pub fn acked(&self, group: GroupId, success: u64, failed: u64) {
+        self.messages.acked.increment(success);
+        self.messages.failed.increment(failed);
         self.watched.acked(group, success, failed);
         if let Some(activity) = tracked(&self.groups, group) {
             activity.ack_requests.fetch_add(1, Ordering::Relaxed);
             activity.ack_success.fetch_add(success, Ordering::Relaxed);
             activity.ack_failed.fetch_add(failed, Ordering::Relaxed);
+            activity.series.acked.fetch_add(success, Ordering::Relaxed);
+            activity.series.failed.fetch_add(failed, Ordering::Relaxed);
             activity.stale.store(true, Ordering::Release);
         }
+    }
+
+    /// Counts the dead letters that were stored for a group.
+    pub fn dead_lettered(&self, group: GroupId, letters: u64) {
+        self.count(Count::DeadLetters, letters);
+        if letters > 0
+            && let Some(activity) = tracked(&self.groups, group)
+        {
+            activity.series.dead_letters.fetch_add(letters, Ordering::Relaxed);
+        }
+    }
+
+    /// Renders the counters of the groups that have gauges, as Prometheus text. An idle group shows zeros, so that
+    /// `rate()` sees its next increment.
+    pub fn render_groups(&self) -> String {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, || {
+            for metric in names::ALL.iter().filter(|metric| metric.kind == names::Kind::Counter) {
+                describe_counter!(metric.name, metric.help);
+            }
+            for (id, queue, group) in self.watched.groups() {
+                let labels = [("queue", label_value(&queue)), ("group", label_value(&group))];
+                self.groups.get_or_default(id).series.show(&labels);
+            }
+        });
+        recorder.handle().render()
     }
 
     /// Counts messages that a group skipped because it receives only the newest message of each partition.
@@ -253,7 +321,8 @@ impl Activity {
     pub fn take_groups(&self, mut each: impl FnMut(GroupId, &GroupActivity)) {
         self.groups.retain(|group, activity| {
             each(*group, activity);
-            activity.is_busy() || activity.stale.load(Ordering::Acquire)
+            let is_scraped = activity.series.scraped_at.is_some_and(|at| at.elapsed() < KEPT_AFTER_SCRAPE);
+            activity.is_busy() || activity.stale.load(Ordering::Acquire) || is_scraped
         });
     }
 
@@ -318,6 +387,18 @@ impl QueueActivity {
 impl GroupActivity {
     fn is_busy(&self) -> bool {
         is_any(&[&self.pop_messages, &self.ack_requests, &self.ack_success, &self.ack_failed, &self.conflated])
+    }
+}
+
+impl GroupSeries {
+    fn show(&mut self, labels: &[(&'static str, String); 2]) {
+        self.scraped_at = Some(Instant::now());
+        counter!(names::GROUP_POPPED, labels).absolute(*self.popped.get_mut());
+        counter!(names::GROUP_DEAD_LETTERS, labels).absolute(*self.dead_letters.get_mut());
+        for (result, count) in [("success", &mut self.acked), ("failure", &mut self.failed)] {
+            let labels = [&labels[..], &[("result", result.to_owned())]].concat();
+            counter!(names::GROUP_ACKED, &labels).absolute(*count.get_mut());
+        }
     }
 }
 

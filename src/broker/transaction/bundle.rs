@@ -250,8 +250,8 @@ pub struct DeliveryAcks {
     pub plan: Plan,
     /// Whether each ack creates a dead letter, by its index among the request's acks.
     pub dead_lettered: BTreeMap<usize, bool>,
-    /// The group and queue of each ack, and whether its status is `completed`.
-    pub counted: Vec<(GroupId, QueueId, bool)>,
+    /// The group and queue of each ack, whether its status is `completed`, and whether it creates a dead letter.
+    pub counted: Vec<(GroupId, QueueId, bool, bool)>,
 }
 
 /// A transaction request that is ready for a worker to execute.

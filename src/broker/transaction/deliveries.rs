@@ -34,7 +34,7 @@ pub(super) async fn plan(
         match *fate {
             Fate::Applied { group, queue, is_dead_letter, .. } => {
                 planned.dead_lettered.insert(nth, is_dead_letter);
-                planned.counted.push((group, queue, ack.item.status == AckStatus::Completed));
+                planned.counted.push((group, queue, ack.item.status == AckStatus::Completed, is_dead_letter));
             }
             Fate::NotLeased { .. } => refusal = Some(Refusal::UnknownTransaction),
             // The ack is checked against its cursor, which refuses it unless it is on an ordered queue.

@@ -66,6 +66,7 @@ pub struct Acked {
     pub completed: u64,
     /// Acks with a status other than `completed`.
     pub failed: u64,
+    pub dead_letters: u64,
 }
 
 /// The settings and services needed to execute a batch of transaction requests.
@@ -177,12 +178,14 @@ async fn flush_once(
                         deliveries.accept(planned);
                         delivery_changes.extend(announcements(planned));
                         delivery_letters += planned.letters.len();
-                        let single = job.deliveries.counted.iter().map(|&(group, queue, is_completed)| Acked {
-                            group,
-                            queue,
-                            completed: is_completed.into(),
-                            failed: (!is_completed).into(),
-                        });
+                        let single =
+                            job.deliveries.counted.iter().map(|&(group, queue, is_completed, is_dead)| Acked {
+                                group,
+                                queue,
+                                completed: is_completed.into(),
+                                failed: (!is_completed).into(),
+                                dead_letters: is_dead.into(),
+                            });
                         counts = effects.iter().map(ack_counts).chain(single).collect();
                         meter().signals_below.increment(signals_below(&effects) as u64);
                         let state_results = StateResults {
@@ -293,10 +296,11 @@ async fn read_cursors(jobs: &[&Job], state: &mut Decider<'_>) -> StoreResult<()>
     Ok(())
 }
 
-fn ack_counts(PartEffect { group, queue, items, by_position, .. }: &PartEffect) -> Acked {
+fn ack_counts(part @ PartEffect { group, queue, items, by_position, .. }: &PartEffect) -> Acked {
     let completed = items.iter().filter(|item| item.status == AckStatus::Completed).count();
     let failed = (items.len() - completed) as u64;
-    Acked { group: *group, queue: *queue, completed: completed as u64 + by_position, failed }
+    let dead_letters = if failed == 0 { 0 } else { dead_lettered(part).into_iter().map(u64::from).sum() };
+    Acked { group: *group, queue: *queue, completed: completed as u64 + by_position, failed, dead_letters }
 }
 
 fn dead_lettered(PartEffect { effect, items, .. }: &PartEffect) -> Vec<bool> {

@@ -196,14 +196,15 @@ impl Lane {
         let activity = &self.activity;
         for ((job, verdict), acked) in jobs.iter().zip(verdicts).zip(acked) {
             self.record_state_ops(job, verdict);
-            let Verdict::Committed(filed, _, placed) = verdict else { continue };
+            let Verdict::Committed(_, _, placed) = verdict else { continue };
             let (mut queues, mut groups) = (BTreeMap::<QueueId, u64>::new(), BTreeMap::<GroupId, (u64, u64)>::new());
             let mut placed = placed.iter();
             for part in &job.pushes {
                 let stored = placed.by_ref().take(part.packed.len()).flatten().count();
                 *queues.entry(part.key.queue).or_default() += stored as u64;
             }
-            for Acked { group, completed, failed, .. } in acked {
+            for Acked { group, completed, failed, dead_letters, .. } in acked {
+                activity.dead_lettered(*group, *dead_letters);
                 let counts = groups.entry(*group).or_default();
                 *counts = (counts.0 + completed, counts.1 + failed);
             }
@@ -214,9 +215,6 @@ impl Lane {
                 activity.count(Count::AckFailed, failed);
                 activity.acked(group, done, failed);
             }
-            let dead =
-                filed.iter().flatten().filter(|is_dead| **is_dead).count() + job.deliveries.plan.changes.letters.len();
-            activity.count(Count::DeadLetters, dead as u64);
         }
     }
 }

@@ -22,7 +22,6 @@ use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::statistics::counters::Activity;
-use crate::broker::statistics::totals::Count;
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::Store;
 use crate::store::messages::segments::Span;
@@ -62,7 +61,12 @@ impl Unordered {
                 announcements(&changes).for_each(|(partition, change)| self.ack.settled(partition, change));
                 let letters = changes.letters.len() as u64;
                 metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
-                self.activity.count(Count::DeadLetters, letters);
+                for filed in &changes.letters {
+                    // A pop by label leases for a group on each of its queues.
+                    if let Some(message) = rest.iter().find(|message| message.key.partition == filed.partition) {
+                        self.activity.dead_lettered(message.key.group, 1);
+                    }
+                }
                 self.activity.touched(first.queue);
             }
             rest = &rest[changes.actions.len()..];

@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use sqlx::Row;
 use uuid::Uuid;
 
-use crate::ids::{Offset, PartitionId, QueueId, TenantId};
+use crate::ids::{GroupId, Offset, PartitionId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::cursors::acks::letters::{FiledLetter, bind_letters};
 use crate::store::dead_letters::LetterSource;
@@ -65,10 +65,14 @@ impl Store {
     }
 
     /// Stores dead letters and deletes their rows in `queen.staged_letters`, whose ids must be in ascending order. Returns
-    /// the queue of each stored letter. A letter is not stored if its row was gone or its queue has been deleted.
+    /// the queue of each stored letter, and its group unless that was deleted. A letter is not stored if its row was
+    /// gone or its queue has been deleted.
     ///
     /// A letter is dated by its ack, so the order in which letters are stored is irrelevant.
-    pub async fn file_staged_letters(&self, staged: &[(Uuid, FiledLetter)]) -> StoreResult<Vec<QueueId>> {
+    pub async fn file_staged_letters(
+        &self,
+        staged: &[(Uuid, FiledLetter)],
+    ) -> StoreResult<Vec<(QueueId, Option<GroupId>)>> {
         let query = sqlx::query(
             "WITH gone AS (DELETE FROM queen.staged_letters s USING unnest($18::uuid[], $1::uuid[]) AS u (id, letter_id) \
                WHERE s.id = ANY (ARRAY[u.id]) RETURNING u.letter_id) \
@@ -80,7 +84,8 @@ impl Store {
                $16::text[], ARRAY (SELECT least(unnest($17::timestamptz[]), now()))) AS l (id, tenant, queue_id) \
              WHERE l.id = ANY (ARRAY (SELECT letter_id FROM gone)) \
                AND EXISTS (SELECT FROM queen.queues WHERE id = l.queue_id FOR KEY SHARE) \
-             RETURNING queue_id",
+             RETURNING queue_id, (SELECT g.id FROM queen.consumer_groups g \
+               WHERE g.queue_id = dead_letters.queue_id AND g.name = dead_letters.group_name LIMIT 1)",
         );
         let letters: Vec<&FiledLetter> = staged.iter().map(|(_, letter)| letter).collect();
         let filed = bind_letters(query, &letters)
@@ -90,7 +95,9 @@ impl Store {
             .timed("filing dead letters")
             .await?;
         metrics::counter!(crate::metrics::DEAD_LETTERS).increment(filed.len() as u64);
-        filed.iter().map(|row| row.try_get(0).map(QueueId)).collect::<Result<_, _>>().during("filing dead letters")
+        let ids =
+            filed.iter().map(|row| Ok((QueueId(row.try_get(0)?), row.try_get::<Option<i32>, _>(1)?.map(GroupId))));
+        ids.collect::<Result<_, sqlx::Error>>().during("filing dead letters")
     }
 }
 

@@ -10,21 +10,21 @@ use super::outcome::{Change, change_of, write_of};
 use super::{Settler, Written, settlement_of};
 use crate::broker::ack::item::PresentedLease;
 use crate::broker::messages::headers::only_group;
-use crate::ids::{PartitionId, QueueId};
+use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::cursors::acks::settlements::{RowLease, SpanRequest};
 use crate::store::cursors::claims::general::Exhausted;
 use crate::store::{StoreError, StoreResult};
 
 impl Settler {
-    /// Moves the cursor past a message that has reached `maxDeliveries`. Returns the queue's id if a dead letter was
-    /// stored.
+    /// Moves the cursor past a message that has reached `maxDeliveries`. Returns the ids of the queue and the group if a
+    /// dead letter was stored.
     pub async fn give_up(
         &self,
         partition: PartitionId,
         group_name: &str,
         exhausted: Exhausted,
         announce: impl Fn(Change),
-    ) -> StoreResult<Option<QueueId>> {
+    ) -> StoreResult<Option<(QueueId, GroupId)>> {
         let _cursor_lock = self.lock_cursor(partition, group_name).await.ok_or_else(StoreError::no_connection)?;
         // Read only the cursor. Passing `Foreign`, which matches no lease, stops the query from also reading the
         // transaction id hashes of the leased messages.
@@ -58,7 +58,7 @@ impl Settler {
                 "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
             );
         }
-        Ok((written == Written::Committed && filed).then_some(row.queue))
+        Ok((written == Written::Committed && filed).then_some((row.queue, row.group)))
     }
 }
 

@@ -126,6 +126,7 @@ impl Receipts {
         let moved = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Stored(_))).count() as u64;
         if how == Forwarding::Redrive {
             metrics::counter!(crate::metrics::DEAD_LETTERS).increment(moved);
+            messages.iter().take(1).for_each(|message| activity.dead_lettered(message.group, moved));
         }
         activity.stored(target.id, moved);
         messages.iter().take(1).for_each(|message| activity.touched(message.queue.id));

@@ -2,6 +2,7 @@
 //! own, whose counters are nobody else's. `tests/dashboards.rs` fails when a figure is in no comparison.
 
 mod away;
+mod groups;
 mod minutes;
 mod peers;
 mod refusals;
