@@ -396,10 +396,12 @@ impl Broker {
         &self.maintenance
     }
 
-    /// Renders the per-queue gauges in the Prometheus text format, for the queues that have their own metrics.
+    /// Renders the per-queue gauges and the counters of groups in the Prometheus text format, for the queues that have their own metrics.
     pub fn watched_queues_exposition(&self) -> String {
         let watched = self.activity.watched();
-        watched.render(&self.ready.parked_by_queue()) + &watched.render_problems(&self.problems.by_queue())
+        watched.render(&self.ready.parked_by_queue())
+            + &watched.render_problems(&self.problems.by_queue())
+            + &self.activity.render_groups()
     }
 
     pub fn key_record(&self) -> KeyRecord {
