@@ -1,7 +1,9 @@
 # Prometheus alert rules. Each alert links to its runbook in docs/runbooks.md.
 #
-# An incident should fire one or two alerts. A rule about something that the brokers share therefore fires once per cell, and a rule
-# about a symptom is silent `unless` its cause already has an alert. Its `for` gives that alert the time to begin.
+# An incident should fire one or two alerts. A rule about something that the brokers share therefore fires once per installation. The
+# labels cluster, namespace, job, env and cell identify an installation, and each of them is optional.
+# A rule about a symptom is silent `unless` the same broker reports its cause, so other installations cannot silence it. Its `for`
+# gives the cause the time to appear.
 # A rate needs two samples, so ranges are at least 150s, which allows one scrape a minute.
 groups:
   # The essential alerts.
@@ -16,27 +18,39 @@ groups:
         annotations:
           summary: "Prometheus cannot scrape a broker ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentdown
+      - alert: RegentBrokersGone
+        # When service discovery removes a target, `up` disappears with it. After a day, only a Prometheus without any broker still alerts.
+        expr: group by (cluster, namespace, job, env, cell) (last_over_time(queen_uptime_seconds[1d])) unless on (cluster, namespace, job, env, cell) (queen_uptime_seconds or ALERTS{alertname="RegentDown"}) or absent_over_time(queen_uptime_seconds[1d]) unless on () ALERTS{alertname="RegentDown"}
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus has no broker left to scrape{{ with $labels.cell }} (in {{ . }}){{ end }}"
+          runbook: docs/runbooks.md#regentbrokersgone
+      # One series for each broker that cannot use PostgreSQL, with exactly the labels of its target.
+      - record: regent:database_away
+        expr: group without (kind, severity) (increase(regent_db_errors_total{kind="unavailable"}[150s]) > 0 or regent_problems{kind="database_unavailable"} > 0)
       - alert: RegentDatabaseAway
-        expr: count by (cell) (increase(regent_db_errors_total{kind="unavailable"}[150s]) > 0 or on (cell, instance) regent_problems{kind="database_unavailable"} > 0)
+        expr: count by (cluster, namespace, job, env, cell) (regent:database_away)
         for: 30s
         labels:
           severity: critical
         annotations:
           summary: "Brokers that cannot use PostgreSQL{{ with $labels.cell }} (in {{ . }}){{ end }}: {{ $value }}"
           description: >-
-            {{ range printf `increase(regent_db_errors_total{cell=%q,kind="unavailable"}[150s]) > 0` $labels.cell | query | sortByLabel `instance` }}{{ .Labels.instance }} {{ end }}
+            {{ range printf `increase(regent_db_errors_total{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind="unavailable"}[150s]) > 0` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell | query | sortByLabel `instance` }}{{ .Labels.instance }} {{ end }}
           runbook: docs/runbooks.md#regentdatabaseaway
       # The alert takes its severity from the metric.
       - alert: RegentProblem
-        expr: max by (cell, kind, severity) (regent_problems) > 0 unless on (cell, kind) (regent_problems{kind=~"spooled|spool_stranded|database_.+"} and on (cell) last_over_time(ALERTS{alertname="RegentDatabaseAway"}[10m]) or regent_problems{kind="spooled"} and on (cell) ALERTS{alertname="RegentSpoolWaits"})
+        expr: max by (cluster, namespace, job, env, cell, kind, severity) (regent_problems > 0 unless (regent_problems{kind=~"spooled|spool_stranded|database_.+"} and ignoring (kind, severity) last_over_time(regent:database_away[10m]) or regent_problems{kind="spooled"} and on (cluster, namespace, job, env, cell) ALERTS{alertname="RegentSpoolWaits"}))
         for: 2m
         annotations:
-          summary: "Problem {{ $labels.kind }}{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cell=%q,kind=%q,severity=%q})` $labels.cell $labels.kind $labels.severity | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}. Run regent doctor for the remedy."
+          summary: "Problem {{ $labels.kind }}{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind=%q,severity=%q})` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell $labels.kind $labels.severity | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}. Run regent doctor for the remedy."
           description: >-
             Problems of this kind: {{ $value }}
           runbook: docs/runbooks.md#regentproblem
       - alert: RegentServerErrors
-        expr: sum by (cell, instance) (rate(regent_http_requests_total{status="5xx"}[150s])) / sum by (cell, instance) (rate(regent_http_requests_total[150s])) > 0.01 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: sum without (route, status) (rate(regent_http_requests_total{status="5xx"}[150s])) / sum without (route, status) (rate(regent_http_requests_total[150s])) > 0.01 unless regent:database_away
         for: 3m
         labels:
           severity: critical
@@ -44,7 +58,7 @@ groups:
           summary: "More than 1% of requests fail with a 5xx status ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentservererrors
       - alert: RegentPushFlushFailed
-        expr: increase(regent_push_flush_failures_total[5m]) > 0 unless on (cell) last_over_time(ALERTS{alertname="RegentDatabaseAway"}[5m])
+        expr: increase(regent_push_flush_failures_total[5m]) > 0 unless last_over_time(regent:database_away[5m])
         for: 2m
         labels:
           severity: critical
@@ -59,17 +73,17 @@ groups:
           summary: "The disk spool failed to write messages or quarantined some ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentspoolfails
       - alert: RegentSpoolWaits
-        expr: sum by (cell) (queen_file_buffer_pending) > 0 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: sum by (cluster, namespace, job, env, cell) (queen_file_buffer_pending unless regent:database_away) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Pushed messages have been waiting in the disk spool for five minutes{{ with $labels.cell }} (in {{ . }}){{ end }}"
           description: >-
-            {{ range printf `queen_file_buffer_pending{cell=%q} > 0` $labels.cell | query | sortByLabel `instance` }}{{ .Labels.instance }} {{ end }}
+            {{ range printf `queen_file_buffer_pending{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q} > 0` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell | query | sortByLabel `instance` }}{{ .Labels.instance }} {{ end }}
           runbook: docs/runbooks.md#regentspoolwaits
       - alert: RegentStagedPushesHeld
-        expr: max by (cell) (regent_staged_partitions_held) > 0 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: max by (cluster, namespace, job, env, cell) (regent_staged_partitions_held unless regent:database_away) > 0
         for: 5m
         labels:
           severity: warning
@@ -77,7 +91,7 @@ groups:
           summary: "Messages pushed from SQL cannot be moved to their partitions{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentstagedpushesheld
       - alert: RegentTimersLate
-        expr: max by (cell) (queen_timers_oldest_late_seconds) > 30 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: max by (cluster, namespace, job, env, cell) (queen_timers_oldest_late_seconds unless regent:database_away) > 30
         for: 2m
         labels:
           severity: critical
@@ -96,7 +110,7 @@ groups:
   - name: regent-optional
     rules:
       - alert: RegentCommitOutcomesUnknown
-        expr: increase(regent_db_errors_total{kind="outcome_unknown"}[5m]) > 0 unless on (cell) last_over_time(ALERTS{alertname="RegentDatabaseAway"}[5m])
+        expr: increase(regent_db_errors_total{kind="outcome_unknown"}[5m]) > 0 unless ignoring (kind) last_over_time(regent:database_away[5m])
         for: 2m
         labels:
           severity: warning
@@ -104,7 +118,7 @@ groups:
           summary: "Database connections failed during a statement or commit ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentcommitoutcomesunknown
       - alert: RegentOverloaded
-        expr: rate(regent_errors_total{kind="overloaded"}[150s]) > 0 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: rate(regent_errors_total{kind="overloaded"}[150s]) > 0 unless ignoring (kind) regent:database_away
         for: 3m
         labels:
           severity: warning
@@ -112,7 +126,7 @@ groups:
           summary: "A broker is overloaded and is rejecting requests with 429 ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentoverloaded
       - alert: RegentCommitsSlow
-        expr: histogram_quantile(0.99, sum by (le, cell) (rate(regent_db_statement_seconds_bucket{statement="commit of push"}[5m]))) > 0.25 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: histogram_quantile(0.99, sum by (cluster, namespace, job, env, cell, le) (rate(regent_db_statement_seconds_bucket{statement="commit of push"}[5m]) unless ignoring (le, statement) regent:database_away)) > 0.25
         for: 5m
         labels:
           severity: warning
@@ -120,7 +134,7 @@ groups:
           summary: "The p99 latency of push commits is above 250 ms{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentcommitsslow
       - alert: RegentPoolExhausted
-        expr: queen_db_pool_active >= regent_db_pool_max unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: queen_db_pool_active >= regent_db_pool_max unless regent:database_away
         for: 5m
         labels:
           severity: warning
@@ -128,14 +142,14 @@ groups:
           summary: "All database connections have been in use for five minutes ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentpoolexhausted
       - alert: RegentVacuumBlocked
-        expr: max by (cell, kind, holder, fix) (regent_db_vacuum_blocked_seconds) > 900
+        expr: max by (cluster, namespace, job, env, cell, kind, holder, fix) (regent_db_vacuum_blocked_seconds) > 900
         labels:
           severity: warning
         annotations:
           summary: "Vacuum has been held back for {{ $value | humanizeDuration }} by {{ $labels.holder }}{{ with $labels.cell }} (in {{ . }}){{ end }}. {{ $labels.fix }}"
           runbook: docs/runbooks.md#regentvacuumblocked
       - alert: RegentPopsWaitForTurn
-        expr: min_over_time(regent_pop_waiting[5m]) > 0 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: min_over_time(regent_pop_waiting[5m]) > 0 unless regent:database_away
         for: 5m
         labels:
           severity: warning
@@ -143,7 +157,7 @@ groups:
           summary: "Pops have been queueing inside the broker for five minutes ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentpopswaitforturn
       - alert: RegentDeliveriesOld
-        expr: histogram_quantile(0.5, sum by (le, cell) (rate(regent_pop_delivery_age_seconds_bucket[5m]))) > 300 unless on (cell) regent_problems{kind=~"group_lagging|stuck_messages"} > 0
+        expr: histogram_quantile(0.5, sum by (cluster, namespace, job, env, cell, le) (rate(regent_pop_delivery_age_seconds_bucket[5m]) unless ignoring (le, kind, severity) regent_problems{kind=~"group_lagging|stuck_messages"} > 0)) > 300
         for: 10m
         labels:
           severity: warning
@@ -151,7 +165,7 @@ groups:
           summary: "The median age of delivered messages is above five minutes{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentdeliveriesold
       - alert: RegentRedeliveries
-        expr: sum by (cell) (rate(regent_pop_deliveries_total{attempt="again"}[5m])) / sum by (cell) (rate(regent_pop_deliveries_total[5m])) > 0.1 unless on (cell) regent_problems{kind=~"stuck_messages|late_acks|dead_letters"} > 0
+        expr: sum by (cluster, namespace, job, env, cell) (rate(regent_pop_deliveries_total{attempt="again"}[5m]) unless ignoring (attempt, kind, severity) regent_problems{kind=~"stuck_messages|late_acks|dead_letters"} > 0) / sum by (cluster, namespace, job, env, cell) (rate(regent_pop_deliveries_total[5m])) > 0.1
         for: 10m
         labels:
           severity: warning
@@ -159,21 +173,21 @@ groups:
           summary: "More than 10% of deliveries are redeliveries{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentredeliveries
       - alert: RegentPartitionStuck
-        expr: sum by (cell) (increase(regent_pop_stuck_deliveries_total[15m])) > 0
+        expr: sum by (cluster, namespace, job, env, cell) (increase(regent_pop_stuck_deliveries_total[15m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "A message is redelivered again and again{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cell=%q,kind=%q})` $labels.cell `stuck_messages` | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}, and may block its partition"
+          summary: "A message is redelivered again and again{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind=%q})` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell `stuck_messages` | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}, and may block its partition"
           runbook: docs/runbooks.md#regentpartitionstuck
       - alert: RegentDeadLetters
-        expr: sum by (cell) (increase(regent_dead_letters_total[10m])) > 0
+        expr: sum by (cluster, namespace, job, env, cell) (increase(regent_dead_letters_total[10m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "Messages became dead letters{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cell=%q,kind=%q})` $labels.cell `dead_letters` | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}"
+          summary: "Messages became dead letters{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind=%q})` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell `dead_letters` | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentdeadletters
       - alert: RegentAckFlushFailed
-        expr: increase(regent_ack_flush_failures_total[5m]) > 0 unless on (cell) last_over_time(ALERTS{alertname="RegentDatabaseAway"}[5m])
+        expr: increase(regent_ack_flush_failures_total[5m]) > 0 unless last_over_time(regent:database_away[5m])
         for: 2m
         labels:
           severity: warning
@@ -181,7 +195,7 @@ groups:
           summary: "A group commit of acks failed ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentackflushfailed
       - alert: RegentFastPathCold
-        expr: sum by (cell) (rate(regent_ack_hits_total[10m])) / (sum by (cell) (rate(regent_ack_hits_total[10m])) + sum by (cell) (rate(regent_ack_misses_total[10m]))) < 0.5 unless on (cell) regent_problems{kind=~"stuck_messages|late_acks|dead_letters"} > 0
+        expr: sum by (cluster, namespace, job, env, cell) (rate(regent_ack_misses_total[10m]) unless ignoring (reason, kind, severity) regent_problems{kind=~"stuck_messages|late_acks|dead_letters"} > 0) / (sum by (cluster, namespace, job, env, cell) (rate(regent_ack_hits_total[10m])) + sum by (cluster, namespace, job, env, cell) (rate(regent_ack_misses_total[10m]))) > 0.5
         for: 30m
         labels:
           severity: info
@@ -196,14 +210,14 @@ groups:
           summary: "A background task keeps crashing ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentbackgroundtaskcrashes
       - alert: RegentBackgroundPassesFail
-        expr: count by (cell, instance) (increase(regent_loop_passes_total{result="failed"}[10m]) > 3) unless on (cell) last_over_time(ALERTS{alertname="RegentDatabaseAway"}[10m])
+        expr: count without (loop, result) (increase(regent_loop_passes_total{result="failed"}[10m]) > 3) unless last_over_time(regent:database_away[10m])
         for: 2m
         labels:
           severity: warning
         annotations:
           summary: "Periodic background tasks keep failing ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           description: >-
-            {{ range printf `increase(regent_loop_passes_total{cell=%q,instance=%q,result="failed"}[10m]) > 3` $labels.cell $labels.instance | query | sortByLabel `loop` }}{{ .Labels.loop }} {{ end }}
+            {{ range printf `increase(regent_loop_passes_total{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,instance=%q,result="failed"}[10m]) > 3` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell $labels.instance | query | sortByLabel `loop` }}{{ .Labels.loop }} {{ end }}
           runbook: docs/runbooks.md#regentbackgroundpassesfail
       - alert: RegentPostgresRestarted
         expr: increase(regent_postgres_restarts_total[15m]) > 0
@@ -229,7 +243,7 @@ groups:
           summary: "A broker is using more than 80% of its file descriptors ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentfiledescriptorslow
       - alert: RegentNotificationsLost
-        expr: increase(regent_peer_notifications_lost_total[10m]) > 0 unless on (cell) last_over_time(ALERTS{alertname="RegentDatabaseAway"}[10m])
+        expr: increase(regent_peer_notifications_lost_total[10m]) > 0 unless last_over_time(regent:database_away[10m])
         for: 2m
         labels:
           severity: info
@@ -237,7 +251,7 @@ groups:
           summary: "A broker could not send notifications to other brokers ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentnotificationslost
       - alert: RegentRetentionBehind
-        expr: regent_retention_lag_seconds > 900 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: regent_retention_lag_seconds > 900 unless regent:database_away
         for: 10m
         labels:
           severity: warning
@@ -245,7 +259,7 @@ groups:
           summary: "Retention is more than fifteen minutes behind ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentretentionbehind
       - alert: RegentQueueGrowing
-        expr: max by (cell, queue) (regent_queue_growth_bytes_per_day) > 10485760
+        expr: max by (cluster, namespace, job, env, cell, queue) (regent_queue_growth_bytes_per_day) > 10485760
         for: 1h
         labels:
           severity: warning
@@ -262,14 +276,14 @@ groups:
           summary: "The embedded database's disk is more than 80% full ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentdiskfilling
       - alert: RegentTimersDead
-        expr: sum by (cell) (increase(regent_timers_total{result="dead"}[10m])) > 0
+        expr: sum by (cluster, namespace, job, env, cell) (increase(regent_timers_total{result="dead"}[10m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "Timer messages could not be stored and became dead letters{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regenttimersdead
       - alert: RegentExpiredKeysPileUp
-        expr: max by (cell) (queen_kv_expiry_lag_seconds) > 600 unless on (cell) ALERTS{alertname="RegentDatabaseAway"}
+        expr: max by (cluster, namespace, job, env, cell) (queen_kv_expiry_lag_seconds unless regent:database_away) > 600
         for: 10m
         labels:
           severity: warning
@@ -277,7 +291,7 @@ groups:
           summary: "Expired keys are not being deleted{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentexpiredkeyspileup
       - alert: RegentStateQuotaReached
-        expr: sum by (cell) (rate(queen_kv_read_rejected_total{reason="quota"}[5m]) > 0 or rate(queen_timers_schedule_rejected_total{reason="quota"}[5m]) > 0)
+        expr: sum by (cluster, namespace, job, env, cell) (rate(queen_kv_read_rejected_total{reason="quota"}[5m]) > 0 or rate(queen_timers_schedule_rejected_total{reason="quota"}[5m]) > 0)
         for: 10m
         labels:
           severity: warning
@@ -285,7 +299,7 @@ groups:
           summary: "A tenant has reached its quota of keys or timers{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentstatequotareached
       - alert: RegentStatePaused
-        expr: max by (cell, switch) (regent_state_paused) > 0
+        expr: max by (cluster, namespace, job, env, cell, switch) (regent_state_paused) > 0
         for: 30m
         labels:
           severity: warning
@@ -293,14 +307,14 @@ groups:
           summary: "The key-value store or timers have been paused for 30 minutes{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentstatepaused
       - alert: RegentStreamStateFull
-        expr: sum by (cell) (increase(regent_stream_cycles_total{outcome="state_too_large"}[10m])) > 0
+        expr: sum by (cluster, namespace, job, env, cell) (increase(regent_stream_cycles_total{outcome="state_too_large"}[10m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "A stream query is stuck because its state has reached a size limit{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentstreamstatefull
       - alert: RegentTenantHeld
-        expr: max by (cell) (regent_tenant_hold_seconds) > 30
+        expr: max by (cluster, namespace, job, env, cell) (regent_tenant_hold_seconds) > 30
         labels:
           severity: critical
         annotations:
