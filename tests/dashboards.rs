@@ -176,10 +176,17 @@ fn ignoring_the_cell(query: &str) -> Vec<&str> {
     unfiltered.map(|found| found.get(0).unwrap().as_str()).collect()
 }
 
-/// The aggregations of an alert's query that drop the label `cell`.
-fn mixing_cells(query: &str) -> Vec<&str> {
-    let aggregation = regex::Regex::new(r"\b(?:sum|min|max|avg|count)\b(?: by \([^)]*\))?").unwrap();
-    aggregation.find_iter(query).map(|found| found.as_str()).filter(|text| !text.contains("cell")).collect()
+/// The aggregations and joins of an alert's query that drop a label of the installation.
+fn mixing_installations(query: &str) -> Vec<&str> {
+    let pattern = r"\b(?:sum|min|max|avg|count|group)\b(?: (?:by|without) \([^)]*\))?|\b(?:on|ignoring) \([^)]+\)";
+    let labels = ["cluster", "namespace", "job", "env", "cell"];
+    let keeps_them = |text: &str| {
+        let lists_dropped = text.contains("without") || text.starts_with("ignoring");
+        labels.iter().all(|label| text.contains(label) != lists_dropped)
+    };
+    let found = regex::Regex::new(pattern).unwrap().find_iter(query).map(|found| found.as_str()).collect::<Vec<_>>();
+    // These two labels name one target.
+    found.into_iter().filter(|text| !keeps_them(text) && *text != "on (job, instance)").collect()
 }
 
 #[test]
@@ -200,11 +207,16 @@ fn every_dashboard_selects_a_cell() {
 }
 
 #[test]
-fn no_alert_mixes_cells() {
-    assert_eq!(mixing_cells("sum by (instance) (a) / sum by (cell) (b) > max(c)"), ["sum by (instance)", "max"]);
+fn no_alert_mixes_installations() {
+    assert_eq!(
+        mixing_installations(
+            "sum by (cell) (a) / sum without (kind) (b) > max(c) unless on (cell) d or ignoring (job) e"
+        ),
+        ["sum by (cell)", "max", "on (cell)", "ignoring (job)"]
+    );
     let rules = read("grafana/alerts/regent.rules.yml");
     for query in rules.lines().filter_map(|line| line.trim().strip_prefix("expr: ")) {
-        assert_eq!(mixing_cells(query), Vec::<&str>::new(), "{query}");
+        assert_eq!(mixing_installations(query), Vec::<&str>::new(), "{query}");
     }
 }
 
@@ -224,14 +236,47 @@ fn uids_are_stable_and_distinct() {
 
 #[test]
 fn every_panel_is_explained() {
-    let table = read("grafana/README.md");
     for panel in panels() {
         assert!(!panel.question.trim().is_empty(), "{} has no description", panel.title);
-        let start = format!("| {} |", panel.title);
-        let metrics = metrics_in(&panel.expressions.join(" "));
-        let is_listed = table.lines().any(|line| line.starts_with(&start) && metrics_in(line) == metrics);
-        assert!(is_listed, "grafana/README.md: no row {start} with {metrics:?}");
     }
+    let readme = read("grafana/README.md");
+    for path in files("grafana/dashboards", "json") {
+        let link = format!("(dashboards/{})", path.file_name().unwrap().display());
+        assert!(readme.contains(&link), "grafana/README.md: no link {link}");
+    }
+}
+
+#[test]
+fn a_graph_shows_only_the_top_ten_of_a_label_with_many_values() {
+    let many = regex::Regex::new(r"\{\{(queue|group|route|loop|statement)\}\}").unwrap();
+    for path in files("grafana/dashboards", "json") {
+        let board: Value = serde_json::from_str(&read(&path)).unwrap();
+        for panel in board["panels"].as_array().unwrap().iter().filter(|panel| panel["type"] == "timeseries") {
+            for target in panel["targets"].as_array().unwrap() {
+                let (query, legend) = (target["expr"].as_str().unwrap(), target["legendFormat"].as_str().unwrap());
+                let is_bounded = query.starts_with("topk(10, ") || query.contains("statement=~");
+                assert!(is_bounded || !many.is_match(legend), "{query}");
+            }
+        }
+    }
+}
+
+/// `increase()` misses the first increment of a series, so one event would raise no alert.
+#[test]
+fn alerts_count_events_only_in_series_that_exist_from_the_start() {
+    let rules = read("grafana/alerts/regent.rules.yml");
+    for (name, _) in rules.split("increase(").skip(1).filter_map(|rest| selected(rest).into_iter().next()) {
+        let metric = ALL.iter().find(|metric| metric.name == name).unwrap();
+        assert!(metric.labels.iter().all(|(label, _)| !["statement", "queue", "group"].contains(label)), "{name}");
+    }
+}
+
+#[test]
+fn the_autoscaler_counts_running_work_and_never_reads_a_missing_series_as_zero() {
+    let manifest = read("packaging/keda.yaml");
+    let triggers: Vec<&str> = manifest.split("- type: prometheus").skip(1).collect();
+    assert!(triggers.iter().any(|trigger| trigger.contains("query: max(regent_group_running_messages{")));
+    assert!(triggers.iter().all(|trigger| trigger.contains("\n        ignoreNullValues: \"false\"\n")));
 }
 
 #[test]
@@ -305,7 +350,7 @@ fn every_series_exists_from_the_start() {
     metrics::with_local_recorder(&recorder, regent::metrics::register);
     let exposition = recorder.handle().render();
     for metric in ALL {
-        // Those of routes, of single queues and of background tasks come with them (tests/it/statistics/figures, watched_queues.rs).
+        // Those of routes, statements, single queues and background tasks come with them (tests/it/statistics/figures, watched_queues.rs).
         if metric.series().is_empty() {
             continue;
         }

@@ -22,7 +22,7 @@ const ORDERS: [(&str, &str); 4] = [
     ),
     (
         "src/broker/pop",
-        "request autopilot delivery response meter limits shared_rows follow_ups claim deliver by_label poll",
+        "request delivery response meter limits shared_rows follow_ups claim deliver by_label poll",
     ),
     (
         "src/http",
