@@ -72,6 +72,8 @@ def partitions(runner: Runner, count: int, idle_seconds: int) -> list[Row]:
             "idle_after_s": extra["idle_after_s"],
             "idle_percent": extra["idle_broker_percent_of_core"] + extra["idle_postgres_percent_of_core"],
         }
+        # Only the long run lasts until the broker watches its queue. The ages are None if no scrape had a series.
+        row |= {key: extra[key] for key in ("lag_age_median_s", "lag_age_max_s", "lag_missing_percent") if extra[key] is not None}
     return [row]
 
 

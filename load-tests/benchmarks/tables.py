@@ -122,6 +122,12 @@ def partitions(results: Results) -> str:
         "partition_bytes": "Disk bytes per empty partition with one consumer group",
         "idle_percent": f"Idle CPU with PostgreSQL, {runs[-1]['idle_after_s']:.0f} seconds after the load, percent of a core",
     }
+    lag = {
+        "lag_age_median_s": "Age of the consumer lag in Prometheus, median, seconds",
+        "lag_age_max_s": "Age of the consumer lag in Prometheus, maximum, seconds",
+        "lag_missing_percent": "Scrapes without the consumer lag, percent",
+    }
+    labels |= {key: label for key, label in lag.items() if key in runs[-1]}
     rows = [[label, *(number(run[key]) if key in run else "" for run in runs)] for key, label in labels.items()]
     return table(["Partitions", *(f"{run['partitions']:,}" for run in runs)], rows)
 

@@ -210,6 +210,11 @@ class Benchmarks(unittest.TestCase):
         self.assertEqual(after["parts"].pop("backoff")["setup"]["binary_sha256"], newer["binary_sha256"])
         self.assertEqual(after, before)
 
+    def test_the_age_of_the_lag_is_published_once_it_is_measured(self) -> None:
+        self.assertNotIn("lag", tables.partitions(self.results))
+        self.results["parts"]["million"]["rows"][0] |= {"lag_age_median_s": 7.5, "lag_age_max_s": 14, "lag_missing_percent": 0}
+        self.assertRegex(tables.partitions(self.results), r"median, seconds \| 7\.5 .*\n.*maximum, seconds \| 14 .*\n.*percent \| 0\.0 ")
+
     def test_a_part_can_be_repeated_only_on_the_same_binary(self) -> None:
         saved = results.load(self.root)
         self.assertEqual(results.resume(saved, results.begin(self.root, Path(__file__))), self.results)

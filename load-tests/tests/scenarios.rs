@@ -110,6 +110,7 @@ async fn million_in_small() {
         .await;
         let extra = &outcome.json["runs"][0]["extra"];
         assert!(extra["created_per_second"].as_f64().unwrap() > 0.0, "{extra:#}");
+        assert_eq!(extra["lag_missing_percent"], 100.0, "this broker exports no lag");
         assert!(extra["first_contact_of_a_group_ms"].as_f64().is_some(), "{extra:#}");
     }
 }

@@ -1,5 +1,6 @@
 //! Samples of the broker, its PostgreSQL and this process, and the difference of two.
 
+pub mod lag_age;
 pub mod machine;
 pub mod postgres;
 pub mod proc;

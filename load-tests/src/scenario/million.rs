@@ -16,6 +16,7 @@ use crate::engine::consume::{Consumer, Source, empty_out, pop_path};
 use crate::engine::{Bench, Workers, produce};
 use crate::report::Report;
 use crate::run::Run;
+use crate::sample::lag_age::LagAges;
 use crate::sample::{Sampler, proc};
 
 pub(super) const DEFAULTS: Defaults = Defaults {
@@ -78,9 +79,14 @@ pub(super) async fn measure(
     let (created_in, swept_in) = create_partitions(bench, &run).await?;
     let made = bench.sampler.take(true).await.since(&empty);
 
-    let mut report = bench.measure("million", &run, Workers::plain(&run)).await?;
+    let lag_ages = tokio::spawn(LagAges::sample(run.clone()));
+    let measured = bench.measure("million", &run, Workers::plain(&run)).await;
+    let mut report = measured.inspect_err(|_| lag_ages.abort())?;
     let mut extra = |name: &str, value| report.extra.insert(name.to_owned(), value);
     extra("partitions", json!(lanes));
+    for (name, figure) in lag_ages.await?.figures() {
+        extra(name, figure);
+    }
     extra("created_per_second", json!(f64::from(lanes) / created_in.as_secs_f64()));
     extra("swept_per_second", json!(f64::from(lanes) / swept_in.as_secs_f64()));
     extra("rss_bytes_per_partition", json!(made.broker_rss_bytes.map(|bytes| bytes as f64 / f64::from(lanes))));
