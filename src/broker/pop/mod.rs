@@ -31,6 +31,7 @@ pub mod request;
 mod response;
 mod shared_rows;
 
+pub use crate::broker::autopilot::Delegated;
 pub use crate::store::catalog::labels::Labels;
 pub use by_label::Discovery;
 pub use claim::{ClaimFusion, Leaser, Receiver};
@@ -38,6 +39,5 @@ pub use deliver::{Deliverer, SetbackReads, Skipping};
 pub use follow_ups::FollowUpChecks;
 pub use limits::Allowances;
 pub use poll::{PartitionLookups, PopCall, PopPath};
-pub use crate::broker::autopilot::Delegated;
 pub use request::{BATCH_MAX, PopRequest, ReceiveRules, Scope, Sizes, TIMEOUT_MAX, WorkerRules};
 pub use response::{PopDelivery, Popped, Unfinished};

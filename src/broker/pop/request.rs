@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::catalog::queues::Queue;
 use crate::broker::autopilot::{Autopilot, Delegated};
-use crate::broker::ready::ReadyGroup;
 use crate::broker::catalog::groups::{Policy, Subscription};
+use crate::broker::catalog::queues::Queue;
 use crate::broker::catalog::queues::lease_seconds;
+use crate::broker::ready::ReadyGroup;
 use crate::ids::{QUEUE_MODE_GROUP, QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
 use crate::store::catalog::queues::QueueOptions;
@@ -151,4 +151,3 @@ impl Sizes {
         if conflating { self.partitions.unwrap_or(self.batch).min(CONFLATED_MAX) } else { self.partitions.unwrap_or(1) }
     }
 }
-

@@ -1,8 +1,8 @@
 //! The result of a pop, from which the HTTP layer builds its response.
 
-use crate::broker::autopilot::Chosen;
 use super::delivery::Delivered;
 use crate::broker::ack::undelivered::Undelivered;
+use crate::broker::autopilot::Chosen;
 use crate::broker::catalog::groups::Policy;
 use crate::broker::concurrency::memory::Held;
 use crate::ids::LeaseId;

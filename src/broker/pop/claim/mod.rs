@@ -24,12 +24,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 
-use crate::broker::autopilot::Autopilot;
 use super::delivery::ClaimedSpan;
 use super::limits::{Allowances, Budget, RATE_WAIT_MIN};
 use super::request::{PopRequest, ReceiveRules, Scope};
 use crate::broker::ack::AckPipeline;
 use crate::broker::ack::undelivered::Undelivered;
+use crate::broker::autopilot::Autopilot;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -304,8 +304,8 @@ impl Leaser {
         };
         let is_shared = self.is_paced(request, false);
         let took = loop {
-            let is_last =
-                group.is_scanned() || !Box::pin(self.ready.scanner.await_first(group, claims.deadline.scan_wait())).await?;
+            let is_last = group.is_scanned()
+                || !Box::pin(self.ready.scanner.await_first(group, claims.deadline.scan_wait())).await?;
             let take = Take { queue: queue.clone(), group: group.clone(), demand, is_shared, receiving: None };
             let took = match &request.receive {
                 None => self.takes.take(take).await?,

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use chrono::TimeDelta;
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::autopilot::Autopilot;
 use super::by_label::{self, Discovery};
 use super::claim::{Claims, Leaser, Source, check_conflation};
 use super::deliver::{Deliverer, Served};
@@ -25,6 +24,7 @@ use super::meter::{count_by_queue, meter};
 use super::request::{PopRequest, Scope, Sizes};
 use super::response::Popped;
 use crate::broker::ack::undelivered::LeaseReturns;
+use crate::broker::autopilot::Autopilot;
 use crate::broker::catalog::groups::{GroupDirectory, Policy, Subscriber};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -298,7 +298,11 @@ impl PopPath {
         let gone = claims.gone;
         Ok(match (self.deliverer.serve(request, claims).await?, gone) {
             (Served::Messages(delivery), _) => {
-                let chosen = if conflating { None } else { self.autopilot.chosen(request.delegated, request.wait, (sizes.batch, sizes.width(false)), &group) };
+                let chosen = if conflating {
+                    None
+                } else {
+                    self.autopilot.chosen(request.delegated, request.wait, (sizes.batch, sizes.width(false)), &group)
+                };
                 Attempt::Served(Popped { delivery: Some(delivery), policy, chosen, unfinished: None })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
