@@ -3,7 +3,7 @@
 //! A queue can have a million partitions, so a pop cannot ask PostgreSQL which of them have work. It takes candidates from this
 //! in-memory index and tries to lease them (a *claim*). The index is only a hint, and the claim decides. A partition that is listed in error
 //! costs one empty claim, and delays those behind it. So a partition is listed only on evidence, and an uncertain one gets a read-only
-//! *check* outside any pop. `docs/internals/decisions/waiting-partitions.md` has the rules.
+//! *check* outside any pop. `docs/internals/decisions/waiting.md` has the rules.
 //!
 //! # States of a partition
 //!

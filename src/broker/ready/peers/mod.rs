@@ -1,4 +1,4 @@
-//! Lets one broker try a partition that has become ready, instead of all (`docs/internals/decisions/assignments.md`).
+//! Lets one broker try a partition that has become ready, instead of all (`docs/internals/decisions/waiting.md`).
 //!
 //! The broker that announces the messages *assigns* the partition: to itself if it has a waiting pop, and otherwise to
 //! a broker that has reported one (`demand.rs`). The others defer it (`index/watches.rs`). Without a known waiting pop,

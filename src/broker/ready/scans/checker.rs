@@ -1,5 +1,5 @@
 //! Runs *checks*: reads without locks that tell whether a partition is finished, is due, or waits until a certain time
-//! (`docs/internals/decisions/waiting-partitions.md`).
+//! (`docs/internals/decisions/waiting.md`).
 //!
 //! One task checks the partitions that events and deadlines have put in doubt, and all groups share its statements. A scan
 //! checks the partitions that it finds itself.

@@ -1,4 +1,4 @@
-//! One scan of a queue for the partitions in which a consumer group has unread messages (`docs/internals/decisions/ready-scans.md`).
+//! One scan of a queue for the partitions in which a consumer group has unread messages (`docs/internals/decisions/waiting.md`).
 //!
 //! It checks those partitions (`checker.rs`), which lists the due ones and replaces the deadlines of the others.
 //!
