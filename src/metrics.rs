@@ -230,10 +230,13 @@ metrics! {
     QUEUE_PENDING = Gauge "regent_queue_pending_messages" ["queue" WATCHED], "Messages in the queue that at least one consumer group has not finished.";
     QUEUE_LEASED = Gauge "regent_queue_leased_messages" ["queue" WATCHED], "Pending messages that are currently leased to a consumer.";
     QUEUE_OLDEST_AGE = Gauge "regent_queue_oldest_pending_seconds" ["queue" WATCHED], "Age of the oldest pending message, or 0 if there is none.";
-    GROUP_LAG = Gauge "regent_group_lag_messages" ["queue" WATCHED, "group" WATCHED], "Messages that the consumer group has not finished. Reported for the 20 groups of each queue with the largest lag.";
+    GROUP_LAG = Gauge "regent_group_lag_messages" ["queue" WATCHED, "group" WATCHED], "Messages that the consumer group has not finished. Reported for every group of a queue in --watched-queues, and otherwise for the 20 with the most work.";
     GROUP_LAG_SECONDS = Gauge "regent_group_lag_seconds" ["queue" WATCHED, "group" WATCHED], "Age of the oldest message that the consumer group has not finished, or 0. On an unordered queue, only deliverable messages count.";
     GROUP_DELIVERABLE = Gauge "regent_group_deliverable_messages" ["queue" WATCHED, "group" WATCHED], "An estimate of the consumer group's backlog that waits only for a consumer, and not for a pause, a delay or a limit. Scale consumers by it.";
     GROUP_DELIVERABLE_SECONDS = Gauge "regent_group_deliverable_seconds" ["queue" WATCHED, "group" WATCHED], "Longest time for which a message of the consumer group has waited only for a consumer, or 0.";
+    GROUP_RUNNING = Gauge "regent_group_running_messages" ["queue" WATCHED, "group" WATCHED], "Messages that the consumer group holds under a live lease.";
+    GROUP_PARTITIONS = Gauge "regent_group_partitions" ["queue" WATCHED, "group" WATCHED, "state" PARTITION_STATES], "Partitions in which the consumer group has a backlog or is paused, by what they wait for. Reported for 20 groups of each queue.";
+    GROUP_CENSUS_AGE = Gauge "regent_group_census_age_seconds" ["queue" WATCHED, "group" WATCHED], "Time since the consumer group's gauges were last known to be current.";
     QUEUE_PARKED = Gauge "regent_queue_parked_pops" ["queue" WATCHED], "Long polls on this broker that are waiting for messages from the queue.";
     QUEUE_SNAPSHOT_AGE = Gauge "regent_queue_snapshot_age_seconds" ["queue" WATCHED], "Time since the queue's message counts were computed.";
     PROBLEMS = Gauge "regent_problems" ["kind" PROBLEM_KINDS, "severity" SEVERITIES], "Current problems of all tenants. Every broker reports the same list.";

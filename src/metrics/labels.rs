@@ -114,6 +114,8 @@ pub const QUEUES: &[&str] = &[OTHER_QUEUES];
 pub const WATCHED: &[&str] = &[];
 /// The `queue` label of the per-queue gauges. `watched_queues.rs` finds those gauges by this declaration.
 pub const PER_QUEUE: (&str, &[&str]) = ("queue", WATCHED);
+/// What a partition with a backlog waits for (`store/statistics/group_stats.rs`).
+pub const PARTITION_STATES: &[&str] = &["ready", "leased", "waiting", "limited", "paused"];
 /// The `result` labels of the Queen MQ gauge `queen_queue_ack_per_minute`.
 pub const MINUTE_ACK_RESULTS: &[&str] = &["success", "failed"];
 /// The `stat` labels of the Queen MQ gauge `queen_queue_pop_lag_milliseconds`.
