@@ -19,6 +19,8 @@ use crate::supervisor::Supervisor;
 
 /// The interval of the background cleanup tasks.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
+/// How long a stopping broker tries to mark the queues that it has changed.
+const LAST_MARK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How soon the pools follow a change of the database's connection limits or of the number of brokers.
 const POOL_FIT_INTERVAL: Duration = Duration::from_secs(2);
 /// Short, so that a restore is normally noticed before it has finished.
@@ -57,22 +59,7 @@ impl Broker {
         supervisor.repeat("history_keepers", history::POLL_INTERVAL, &self.history, |all| async move {
             all.reload_tenants().await
         });
-        let statistics = self.inspection.statistics();
-        let handles = (statistics.clone(), supervisor.clone());
-        supervisor.repeat("statistics", statistics.interval(), &handles, |(all, supervisor)| async move {
-            let result = all.cycle().await;
-            // The lag metrics follow the saved counts. On their own schedule, they could scan a queue just before its
-            // recount, and again after it.
-            supervisor.run_now("watched_queues").await;
-            result
-        });
-        supervisor.repeat("segment_sizes", statistics.sizes_interval(), statistics, |all| async move {
-            all.sum_sizes_if_due().await
-        });
-        let handles = (self.activity.clone(), self.store.clone());
-        supervisor.repeat("watched_queues", 2 * statistics.interval(), &handles, |(activity, store)| async move {
-            activity.watched().refresh(&store).await
-        });
+        self.keep_statistics(supervisor);
         let handles =
             (self.ack.clone(), self.store.clone(), self.ready.clone(), self.activity.clone(), self.peers.id());
         supervisor.repeat(
@@ -209,6 +196,41 @@ impl Broker {
     }
 
     /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.
+    fn keep_statistics(&self, supervisor: &Supervisor) {
+        let statistics = self.inspection.statistics();
+        let handles = (statistics.clone(), supervisor.clone());
+        supervisor.repeat("statistics", statistics.interval(), &handles, |(all, supervisor)| async move {
+            let result = all.cycle().await;
+            supervisor.run_now("watched_queues").await;
+            result
+        });
+        supervisor.repeat("heavy_statistics", statistics.poll_interval(), &handles, |(all, supervisor)| async move {
+            if all.count_heavy().await? {
+                supervisor.run_now("watched_queues").await;
+            }
+            BrokerResult::Ok(())
+        });
+        supervisor.repeat("changed_queues", statistics.poll_interval(), statistics, |all| async move {
+            all.announce_changes().await
+        });
+        supervisor.run("last_changed_queues", statistics, |all, stop| async move {
+            stop.cancelled().await;
+            // If this fails, the routine census finds the changes.
+            drop(tokio::time::timeout(LAST_MARK_TIMEOUT, all.mark_changes()).await);
+            BrokerResult::Ok(())
+        });
+        supervisor.repeat("segment_sizes", statistics.sizes_interval(), statistics, |all| async move {
+            all.sum_sizes_if_due().await
+        });
+        let handles = (self.activity.clone(), self.store.clone(), statistics.interval());
+        supervisor.repeat(
+            "watched_queues",
+            2 * statistics.interval(),
+            &handles,
+            |(activity, store, interval)| async move { activity.watched().refresh(&store, interval).await },
+        );
+    }
+
     async fn sweep(&self) -> BrokerResult<()> {
         const ROWS_MAX: i64 = 1000;
         self.ready.groups.trim_idle();

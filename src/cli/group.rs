@@ -6,7 +6,7 @@ use clap::Args;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::client::{Broker, escaped};
+use super::client::{Broker, escaped, query};
 use super::confirm::{Confirm, DryRun};
 use super::jobs::{GroupJobs, show_jobs};
 use super::keys::text_of;
@@ -84,20 +84,23 @@ impl Group {
             return self.jobs.change(&entries, self.dry_run, broker, out).await;
         }
         let jobs = self.jobs.pages(&entries, broker).await;
-        let (by_queue, mut partitions) = (broker.get(&path).await?, Vec::new());
+        let only = self.jobs.partition.as_deref();
+        let (by_queue, mut partitions) = (broker.get(&(path + &query(&[("partition", only)]))).await?, Vec::new());
         for entry in &entries {
             for mut partition in items(&by_queue[text_of(&entry["queueName"])]["partitions"]) {
                 partition["queueName"] = entry["queueName"].clone();
                 partitions.push(partition);
             }
         }
+        // Release 0.7.0 ignores the filter.
+        partitions.retain(|partition| only.is_none_or(|name| partition["partition"] == name));
         partitions
             .sort_by_key(|partition| std::cmp::Reverse((partition["paused"] == true, partition["offsetLag"].as_i64())));
         out.print_result(&json!({"groups": entries, "partitions": partitions, "jobs": jobs}), |out| {
             show_groups(&entries, out)?;
             out.line("")?;
             show_consumers(&entries, out)?;
-            show_partitions(&partitions, out)?;
+            show_partitions(&partitions, only, out)?;
             show_jobs(&jobs, out)
         })
     }
@@ -215,6 +218,13 @@ fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
         let (queue, consumers) = (text_of(&entry["queueName"]), &entry["consumers"]);
         let (waiting, holding) = (count(&consumers["waiting"]), count(&consumers["holdingLeases"]));
         out.line(format!("Consumers of {queue}: {waiting} waiting, {holding} holding leases."))?;
+        if let Some(states) = entry.get("partitionsByState") {
+            let states = ["ready", "leased", "waiting", "limited", "paused"]
+                .map(|state| format!("{} {state}", count(&states[state])));
+            let (running, age) = (count(&entry["runningMessages"]), &entry["censusAgeSeconds"]);
+            let age = if age.as_i64() > Some(0) { format!(" Counted {} ago.", duration(age)) } else { String::new() };
+            out.line(format!("  Partitions: {}. Running messages: {running}.{age}", states.join(", ")))?;
+        }
         wait_causes(entry).iter().try_for_each(|cause| out.line(format!("  {cause}")))?;
         for problem in items(&consumers["problems"]) {
             let [severity, since, found, remedy, command] =
@@ -235,7 +245,7 @@ fn restriction(partition: &Value) -> Option<String> {
     }
 }
 
-fn show_partitions(partitions: &[Value], out: &mut Out) -> CliResult {
+fn show_partitions(partitions: &[Value], only: Option<&str>, out: &mut Out) -> CliResult {
     let mut table = Table::new(&["queue", "partition", "pending>", "oldest pending>", "leased"]);
     for partition in partitions.iter().take(PARTITIONS_SHOWN) {
         table.row([
@@ -251,6 +261,7 @@ fn show_partitions(partitions: &[Value], out: &mut Out) -> CliResult {
             },
         ]);
     }
-    table.print(out, "The group has no partitions yet.")?;
+    table
+        .print(out, if only.is_some() { "No such partition was found." } else { "The group has no partitions yet." })?;
     if partitions.len() > PARTITIONS_SHOWN { out.line("For more partitions, pass --json.") } else { Ok(()) }
 }

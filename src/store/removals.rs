@@ -361,11 +361,15 @@ async fn remove_rest(tx: &mut Connection, page: &Page, bounds: StepBounds) -> St
             }
         }
         // Delete the queue's statistics, which a concurrent refresh may have saved after the queue was deleted.
-        sqlx::query("DELETE FROM queen.stats WHERE queue_id = $1")
-            .bind(page.queue)
-            .execute(&mut *tx)
-            .timed("removing rows")
-            .await?;
+        // The subquery makes this lock the two rows in the order of a census.
+        sqlx::query(
+            "WITH no_stats AS (DELETE FROM queen.stats WHERE queue_id = $1 RETURNING 1) \
+             DELETE FROM queen.censuses WHERE queue_id = $1 AND (SELECT count(*) FROM no_stats) >= 0",
+        )
+        .bind(page.queue)
+        .execute(&mut *tx)
+        .timed("removing rows")
+        .await?;
     }
     sqlx::query("DELETE FROM queen.removals WHERE id = $1")
         .bind(page.removal.0)

@@ -12,7 +12,6 @@ use crate::store::database::row_meter;
 use crate::store::dead_letters::reasons;
 pub use crate::store::inspect::database::{DatabaseReport, LetterSample, QueueGroups, QueueLiveness};
 pub use crate::store::statistics::minutes::{BrokerPoint, Operations, ParkedPoint, QueuePoint, Window};
-use crate::store::statistics::snapshots::Skip;
 
 /// The top failure reasons in the status response are computed from this many of the newest dead letters.
 const REASONS_SAMPLE: i64 = 1_000;
@@ -77,7 +76,7 @@ impl Inspection {
     ) -> BrokerResult<Option<(Vec<LetterSample>, i64)>> {
         self.include_staged(queue.tenant, Some(queue.name)).await?;
         let Some(queue) = self.find(queue).await? else { return Ok(None) };
-        let (count, _) = self.store.count_dead_letters(queue.id, Skip::default()).await?;
+        let count = self.store.count_dead_letters(queue.id).await?;
         let mut samples = self.store.letter_samples(queue.id, limit).await?;
         samples.iter_mut().for_each(|sample| reasons::open(&self.encryption, queue.tenant, &mut sample.reason));
         Ok(Some((samples, count)))

@@ -29,6 +29,7 @@ use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::staged::letters::StagedLetters;
+use crate::broker::statistics::census;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::snapshots::{Refreshed, Statistics};
 use crate::ids::{IdSpace, QueueId, QueueName, TenantId};
@@ -40,7 +41,8 @@ pub use crate::store::inspect::log::BackloggedPartition;
 pub use crate::store::inspect::queues::{
     Label, LabelSummary, Overview, PartitionDepth, PartitionDetail, QueueSummary, Spread,
 };
-use crate::store::statistics::snapshots::{Skip, Sums};
+use crate::store::statistics::census::Census;
+use crate::store::statistics::schedule::Due;
 
 /// The maximum number of partitions in one response.
 pub const PARTITIONS_LISTED_MAX: usize = 10_000;
@@ -260,19 +262,11 @@ impl Inspection {
     }
 
     async fn scan_totals(&self, queue: QueueId) -> BrokerResult<Totals> {
-        const PAGE: i64 = 5_000;
-        let (dead_letters, _) = self.store.count_dead_letters(queue, Skip::default()).await?;
-        let mut sums = Sums::default();
-        let mut after = None;
-        loop {
-            let page = self.store.sum_page(queue, after.as_deref(), PAGE, Skip::default()).await?;
-            sums.add(&page.sums);
-            if page.sums.partitions < PAGE {
-                break;
-            }
-            after = page.last;
-        }
-        Ok(Totals::new(sums.total(), sums.pending, sums.processing, dead_letters))
+        let dead_letters = self.store.count_dead_letters(queue).await?;
+        let counted = census::count_live(&self.store, [Due { queue, cost: 0 }], i64::MAX).await?;
+        Ok(counted.first().map_or_default(|Census { survey, backlog, .. }| {
+            Totals::new(survey.appended - survey.evicted, backlog.pending, backlog.processing, dead_letters)
+        }))
     }
 
     /// Returns the backlog of a queue or of one of its groups, or `None` if the queue does not exist.

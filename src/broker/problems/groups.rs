@@ -16,7 +16,7 @@ const IDLE_SECONDS: i64 = 10;
 const LONG_JOB_SECONDS: i64 = 3_600;
 /// A shorter delay of retention is normal for a working group.
 const RETENTION_DELAY_SECONDS: f64 = 2.0;
-pub(super) const EXPIRING: &str = "has a backlog that is about to expire";
+const EXPIRING: &str = "has a backlog that is about to expire";
 
 impl GroupTotals {
     /// The group's problems, causes before their effects.
@@ -77,7 +77,7 @@ impl GroupTotals {
     /// Whether hidden SQS messages hold all slots while others wait. SQS cannot tell a backoff from a long job, so this
     /// takes a minute, unless the consumers have put all of those messages off beyond the queue's own timeout.
     fn stands_still(&self) -> bool {
-        let is_at_limit = (1..=self.leased_messages).contains(&i64::from(self.max_concurrency));
+        let is_at_limit = (1..=self.running).contains(&i64::from(self.max_concurrency));
         let threshold = if self.is_put_off { IDLE_SECONDS } else { BEHIND_SECONDS };
         self.is_sqs && is_at_limit && !self.is_paused && self.quiet().min(self.overdue()) >= threshold
     }
@@ -259,11 +259,11 @@ impl GroupTotals {
                 "Hidden messages hold every slot of maxConcurrency {}, which blocks {}. An SQS message keeps its slot \
                  until it is deleted or its visibility timeout ends.",
                 self.max_concurrency,
-                counted(self.lag - self.leased_messages, "other message")
+                counted(self.lag - self.running, "other message")
             );
             let remedy = "Unless those jobs are still running, use shorter visibility timeouts, or raise the limit:";
             let problem = self.problem(Kind::SlotsHeld, "stands still").explained(found, remedy);
-            let options = format!("--set maxConcurrency={}", self.leased_messages * 2);
+            let options = format!("--set maxConcurrency={}", self.running * 2);
             Problem { since: self.delivered_at, ..problem.with_queue_command(&options) }
         })
     }

@@ -2,9 +2,8 @@
 //!
 //! The list is a table, so all brokers show the same one (`docs/internals/decisions/problems.md`). In each interval, one broker runs the
 //! checks that read the database, and every broker adds what only it can know. A request for the list runs the checks
-//! early, except those of large queues.
+//! early, and first counts the small queues again. Backlogs are judged by the stored results of their census.
 
-mod backlogs;
 mod cell;
 mod groups;
 mod kind;
@@ -23,7 +22,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use chrono::Utc;
 
-use crate::broker::admin::maintenance::Maintenance;
+use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::result_cache::ResultCache;
 use crate::broker::error::BrokerResult;
@@ -36,9 +35,9 @@ use crate::broker::statistics::watched_queues::QueueProblems;
 use crate::store::Store;
 pub use crate::store::inspect::groups::TEST_GROUP;
 use crate::store::problems::Source;
+use crate::store::problems::checks::Backlog;
 pub use crate::store::problems::{Problem, ProblemFilter};
 use crate::supervisor::Supervisor;
-use backlogs::Backlogs;
 pub use cell::{database_unavailable, older_brokers};
 pub use kind::{DEFAULT_GROUP_LABEL, Kind, group_argument, group_name};
 use refused_tokens::RefusedTokens;
@@ -61,7 +60,6 @@ pub struct Problems {
     /// Limits the share of time that requests spend on checks.
     requested: ResultCache<(), ()>,
     passes: tokio::sync::Mutex<Passes>,
-    backlogs: tokio::sync::Mutex<Backlogs>,
     by_queue: ArcSwap<QueueProblems>,
     /// Set while the database is unavailable, which is the one problem that cannot be stored.
     outage: parking_lot::Mutex<Option<Problem>>,
@@ -99,7 +97,6 @@ impl Problems {
             refused_tokens: RefusedTokens::default(),
             requested: ResultCache::default(),
             passes: Default::default(),
-            backlogs: Default::default(),
             by_queue: Default::default(),
             outage: Default::default(),
         })
@@ -173,9 +170,8 @@ impl Problems {
         }
         let began = Instant::now();
         self.vacuum.query_blockers().await?;
-        self.statistics.freshen_after(Duration::ZERO).await?;
-        self.check_cell().await?;
-        self.check_backlogs(&self.store.take_backlogs(false).await?).await?;
+        self.statistics.recount_small_backlogs().await?;
+        self.check_database().await?;
         self.check_broker(&mut passes).await?;
         self.by_queue.store(passes.report.update(&self.store).await?.into());
         passes.requested_at = Some(began);
@@ -187,18 +183,33 @@ impl Problems {
         let interval_ms = self.statistics.interval().mul_f64(0.9).as_millis() as i64;
         let is_due = self.store.begin_job_run("problems", interval_ms).await?.is_some();
         let mut passes = with_lock_timeout(self.passes.lock()).await?;
-        let mut backlogs = with_lock_timeout(self.backlogs.lock()).await?;
         // A check that keeps failing must not hide the results of the others.
-        let shared = if is_due { self.check_database(&mut backlogs).await } else { Ok(()) };
+        let shared = if is_due { self.check_database().await } else { Ok(()) };
         let own = self.check_broker(&mut passes).await;
         self.by_queue.store(passes.report.update(&self.store).await?.into());
-        drop(passes);
-        self.continue_backlogs(&mut backlogs).await.and(shared).and(own)
+        shared.and(own)
     }
 
-    async fn check_database(&self, backlogs: &mut Backlogs) -> BrokerResult<()> {
+    async fn check_database(&self) -> BrokerResult<()> {
         self.check_cell().await?;
-        self.check_due_backlogs(backlogs, self.store.take_backlogs(true).await?).await
+        self.check_backlogs().await
+    }
+
+    async fn check_backlogs(&self) -> BrokerResult<()> {
+        let backlogs = self.store.take_backlogs().await?;
+        if backlogs.is_empty() {
+            return Ok(());
+        }
+        let of_queue = |queue: &Backlog| Some((Source::Backlog(queue.id), queues::of_backlog(queue)?));
+        let mut problems: Vec<(Source, Problem)> = backlogs.iter().filter_map(of_queue).collect();
+        // Messages are meant to wait in a dead-letter queue, so its groups are not checked.
+        let read: Vec<_> = backlogs.iter().filter(|queue| queue.redriven_at.is_none()).map(|queue| queue.id).collect();
+        for group in self.store.group_totals(&read, &[]).await? {
+            let found = group.problems(self.maintenance.is_on(Mode::Pop));
+            problems.extend(found.into_iter().map(|problem| (Source::Backlog(group.queue_id), problem)));
+        }
+        let sources: Vec<Source> = backlogs.iter().map(|queue| Source::Backlog(queue.id)).collect();
+        Ok(self.store.save_problems(&sources, &problems).await?)
     }
 
     /// Runs the checks that read no cursors, and whose result is the same on every broker.

@@ -1,6 +1,6 @@
 //! The problems of queues that can be found without reading cursors.
 
-use super::groups::{EXPIRING, FAR_BEHIND_SECONDS};
+use super::groups::FAR_BEHIND_SECONDS;
 use super::kind::{Kind, counted};
 use crate::broker::error::BrokerResult;
 use crate::broker::statistics::consumers::LATE_ACK_REMEDY;
@@ -23,7 +23,7 @@ pub(super) async fn check(store: &Store) -> BrokerResult<Vec<Problem>> {
 
 /// The problem of a queue with a backlog, apart from those of its groups.
 pub(super) fn of_backlog(queue: &Backlog) -> Option<Problem> {
-    let Some(redriven_at) = queue.redriven_at else { return old_backlog(queue) };
+    let Some(redriven_at) = queue.redriven_at else { return unread_backlog(queue) };
     ((queue.at - redriven_at).num_hours() < 1).then(|| {
         let found = format!("This SQS dead-letter queue holds {}.", counted(queue.pending, "message"));
         let remedy = "Fix the cause, and then move them back with StartMessageMoveTask, or purge the queue.";
@@ -32,25 +32,13 @@ pub(super) fn of_backlog(queue: &Backlog) -> Option<Problem> {
     })
 }
 
-fn old_backlog(queue: &Backlog) -> Option<Problem> {
-    let age_seconds = (queue.at - queue.deliverable_at?).num_seconds();
-    if queue.is_limited {
-        let problem = Kind::BacklogExpiring.of_queue(queue.tenant, &queue.name, EXPIRING).pending(queue.pending);
-        return problem.expiring(queue.expiry, age_seconds, "a limit", "Raise the limit, or push less.");
-    }
-    let is_old = age_seconds >= FAR_BEHIND_SECONDS;
-    (is_old && (queue.is_too_large || queue.groups == 0) && !queue.is_paused).then(|| {
-        let problem = if queue.groups > 0 {
-            Kind::GroupLagging.of_queue(queue.tenant, &queue.name, "has an old backlog").explained(
-                "A message has been pending for over five minutes. The queue is too large to check each group.",
-                "Check that the consumers of all its groups are running and keep up.",
-            )
-        } else {
-            Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(
-                "No consumer group is registered on this queue.",
-                "Start a consumer, or check that the producers use the right queue name.",
-            )
-        };
+fn unread_backlog(queue: &Backlog) -> Option<Problem> {
+    let is_old = (queue.at - queue.deliverable_at?).num_seconds() >= FAR_BEHIND_SECONDS;
+    (is_old && queue.groups == 0 && !queue.is_paused).then(|| {
+        let problem = Kind::NoConsumers.of_queue(queue.tenant, &queue.name, "has no consumers").explained(
+            "No consumer group is registered on this queue.",
+            "Start a consumer, or check that the producers use the right queue name.",
+        );
         Problem { since: queue.deliverable_at, ..problem.pending(queue.pending) }
     })
 }

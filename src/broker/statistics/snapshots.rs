@@ -1,58 +1,40 @@
-//! Keeps the message counts in `queen.stats` up to date. A queue's row in that table is called its snapshot.
+//! Keeps the stored counts of queues and groups up to date. A queue's row in `queen.stats` is called its snapshot.
 //!
-//! Each broker runs a periodic update that does a limited amount of work. The update recomputes the queues in which
-//! this broker saw a change. One broker also recomputes the next few queues in id order, so that every queue is
-//! eventually covered. A queue with many partitions needs several updates, and keeps its old snapshot meanwhile.
+//! Every broker marks the queues that it has changed as due. In each interval, one broker takes a census of the due queues
+//! (`store/statistics/census.rs`). Costly queues have their own turn, so that they delay no other. Both turns rest six times
+//! as long as they work.
 
-mod counts;
-mod scans;
-mod sharing;
-
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use chrono::{DateTime, Utc};
 use tokio::sync::Mutex;
 
+use super::census::Worklist;
 use super::counters::Activity;
-use super::reuse::RESTING_PARTITIONS_MIN;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::ReadyIndex;
 use crate::config::StatisticsConfig;
-use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
+use crate::store::statistics::census::{LIGHT_COST_MAX, Pass, Rules};
+use crate::store::statistics::schedule::{Changes, Due};
 use crate::store::statistics::sizes::SizeScan;
-use crate::store::statistics::snapshots::{NewStats, QueueSums};
-use counts::Counts;
-use scans::{Scan, Scans, Turn};
 
-/// A queue with at most this many partitions is small. One statement computes the statistics of many small queues.
-const SMALL_PARTITIONS_MAX: i64 = 64;
-const SMALL_QUEUES_PER_STATEMENT: usize = 100;
-const PAGE_PARTITIONS: i64 = 2_000;
-/// The maximum number of partitions that one statistics update reads for changed queues. It applies separately to small
-/// queues and to large queues.
-const CYCLE_PARTITIONS_MAX: i64 = 40_000;
-/// This many waiting jobs or dead letters count as one partition against the limits of an update.
-const ROWS_PER_PARTITION: i64 = 10;
-/// A scan that has read this many partitions continues with [`IDLE_PARTITIONS_MAX`] per update, while its queue is idle and
-/// no other queue is waiting. Otherwise one push to a queue of millions would keep the database busy for an hour.
-const LONG_SCAN_PARTITIONS: i64 = 200_000;
-const IDLE_PARTITIONS_MAX: i64 = 10_000;
-/// Each statistics update also recomputes a few queues that may not have changed. It reads at most this many partitions
-/// for them.
-const SWEEP_PARTITIONS_MAX: i64 = 4_000;
-/// For the large queues among them, it reads at most this many (partition, group) pairs on average.
-const SWEEP_POSITIONS_MAX: i64 = 12_000;
-/// Each statistics update also recomputes the next queues in id order, even if unchanged. It takes at most this many.
-const SWEEP_QUEUES_MAX: i64 = 1_000;
-/// An unchanged queue with more than [`RESTING_PARTITIONS_MIN`] partitions is recomputed at most once in this many updates.
-const SWEEP_REST_INTERVALS: u32 = 6;
-/// A request for statistics first recomputes changed queues, reading about this many partitions at most.
-const FRESHEN_PARTITIONS_MAX: i64 = 2_000;
-/// Requests for statistics trigger a recomputation of the changed queues at most this often.
+const LIGHT_TURN: &str = "census";
+const HEAVY_TURN: &str = "heavy_census";
+const REST_FACTOR: u32 = 6;
+/// The work that a turn may do however short the interval is.
+const WORK_MIN: Duration = Duration::from_secs(1);
+/// If a broker stops during a costly census, another one repeats it after this many intervals.
+const HEAVY_HOLD_INTERVALS: u32 = 3;
+/// A request for statistics first counts changed queues of this cost, in sum.
+const FRESHEN_COST_MAX: i64 = 2_000;
+/// Requests for statistics trigger a count of the changed queues at most this often.
 const FRESHEN_EVERY: Duration = Duration::from_millis(250);
+/// A request for problems first counts queues with a backlog of this cost, in sum.
+const RECOUNT_COST_MAX: i64 = 10_000;
 /// The task that sums segment sizes sleeps for this multiple of its working time, so it is active 5% of the time.
 const SIZES_REST_FACTOR: u32 = 19;
 /// After this long on one queue, it is active only 1% of the time.
@@ -75,64 +57,22 @@ pub struct Statistics {
     store: Store,
     ready: ReadyIndex,
     activity: Arc<Activity>,
-    work: Arc<Mutex<Work>>,
+    state: Arc<State>,
     config: Arc<StatisticsConfig>,
 }
 
 #[derive(Debug, Default)]
-struct Work {
-    /// The queues whose statistics need recomputing, oldest first. A queue is removed only after its query has ended,
-    /// so that it is not lost if the query is cancelled.
-    changed: VecDeque<QueueId>,
-    known: BTreeSet<QueueId>,
-    /// The changed queues that another broker recomputes, each with a time after its last change here.
-    elsewhere: BTreeMap<QueueId, Instant>,
-    /// The consumer groups that have changed. Their queues still have to be looked up and added to `changed`.
-    groups: BTreeSet<GroupId>,
-    /// The large queues whose statistics are being recomputed, page by page, because they changed.
-    changed_scans: Scans,
-    sweep_scans: Scans,
-    counts: Counts,
-    freshened: Option<Instant>,
-    refreshed: Option<(Instant, Refreshed)>,
-}
-
-/// What a part of an update has read and saved.
-#[derive(Clone, Copy, Debug, Default)]
-struct Done {
-    partitions: i64,
-    /// Waiting jobs and dead letters.
-    rows: i64,
-    queues: i64,
-}
-
-impl Done {
-    /// The work as a number of partitions, for comparison with the limits of an update.
-    fn cost(&self) -> i64 {
-        self.partitions + self.rows / ROWS_PER_PARTITION
-    }
-}
-
-/// Whether a queue is recomputed because it changed, or because its turn in the rotation has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reason {
-    Change,
-    Sweep,
-}
-
-impl Work {
-    fn parts(&mut self, reason: Reason) -> (&mut Scans, &mut Counts) {
-        let scans = if reason == Reason::Change { &mut self.changed_scans } else { &mut self.sweep_scans };
-        (scans, &mut self.counts)
-    }
-
-    fn add(&mut self, queues: impl IntoIterator<Item = QueueId>) {
-        for queue in queues {
-            if self.known.insert(queue) {
-                self.changed.push_back(queue);
-            }
-        }
-    }
+struct State {
+    /// The changes that are not marked in the database yet, and when the last ones were taken. They are removed only after
+    /// their statement has ended, so that none is lost if it is cancelled.
+    unmarked: Mutex<(Changes, Option<Instant>)>,
+    /// Whether this broker has marked a queue since a request last counted all that it could.
+    has_marked: AtomicBool,
+    /// Whether some queue belongs to the turn of the costly ones.
+    has_heavy: AtomicBool,
+    heavy_counted_at: parking_lot::Mutex<Option<DateTime<Utc>>>,
+    freshened: Mutex<Option<Instant>>,
+    refreshed: Mutex<Option<(Instant, Refreshed)>>,
 }
 
 fn millis(span: Duration) -> i64 {
@@ -141,12 +81,17 @@ fn millis(span: Duration) -> i64 {
 
 impl Statistics {
     pub fn new(store: Store, ready: ReadyIndex, activity: Arc<Activity>, config: Arc<StatisticsConfig>) -> Statistics {
-        Statistics { store, ready, activity, work: Arc::default(), config }
+        Statistics { store, ready, activity, state: Arc::default(), config }
     }
 
     /// The interval between two updates of the queue statistics.
     pub fn interval(&self) -> Duration {
         self.config.interval()
+    }
+
+    /// The interval of [`Statistics::announce_changes`] and [`Statistics::count_heavy`].
+    pub fn poll_interval(&self) -> Duration {
+        self.interval() / 5
     }
 
     /// The interval between two scans of segment sizes.
@@ -163,83 +108,117 @@ impl Statistics {
         }
     }
 
-    /// Runs one periodic update, which recomputes the statistics of changed queues. In each interval, one broker also
-    /// recomputes the next few queues in id order.
+    /// Runs one periodic update. One broker in each interval counts the due queues, and the next few others in id order.
     pub async fn cycle(&self) -> BrokerResult<()> {
-        let mut work = self.work.lock().await;
-        let due = work.counts.next_interval();
-        work.add(due);
-        self.collect_changed(&mut work).await?;
-        self.share_changed(&mut work).await?;
-        self.sum_changed(&mut work, CYCLE_PARTITIONS_MAX).await?;
-        let interval_ms = millis(self.config.interval());
+        self.mark_changes().await?;
         // Accept 90% of the interval as elapsed. Otherwise a slightly early call would skip a whole interval.
-        if let Some(from) = self.store.begin_job_run("statistics", interval_ms.saturating_mul(9) / 10).await? {
-            let may_scan = work.sweep_scans.may_sweep();
-            // Small queues must not wait for a scan that takes hours.
-            if !may_scan || work.sweep_scans.are_all_long() {
-                let reached = self.sweep(&mut work, from, SWEEP_PARTITIONS_MAX).await?;
-                self.store.end_job_run("statistics", reached).await?;
-            }
-            if may_scan {
-                self.scan_queues(&mut work, Reason::Sweep, SWEEP_PARTITIONS_MAX).await?;
-            }
+        let turn = self.store.begin_job_run(LIGHT_TURN, millis(self.interval()).saturating_mul(9) / 10).await?;
+        let mut swept = Vec::new();
+        if let Some(after) = turn {
+            swept = self.store.sweep_queues(LIGHT_TURN, after).await?;
         }
-        let budget = work.changed_scans.take_budget();
-        self.scan_queues(&mut work, Reason::Change, budget).await?;
+        let mut queues = self.store.due_queues_up_to(LIGHT_COST_MAX).await?;
+        self.state.has_heavy.store(queues.has_costlier, Ordering::Relaxed);
+        if turn.is_some() || !self.ready.has_peers() {
+            queues.due.extend(swept);
+            let deadline = Instant::now() + WORK_MIN.max(self.interval() / REST_FACTOR);
+            self.count(Worklist::new(queues.due, self.rules(Pass::Routine, LIGHT_COST_MAX)), Some(deadline)).await?;
+        }
         Ok(())
     }
 
-    /// Recomputes the statistics of recently changed queues, reading only a limited number of partitions. A request
-    /// calls this before it reads statistics.
-    pub async fn freshen(&self) -> BrokerResult<()> {
-        self.freshen_after(FRESHEN_EVERY).await
+    /// Marks this broker's changes between two updates, if a census may begin before the next one.
+    pub async fn announce_changes(&self) -> BrokerResult<()> {
+        if self.ready.has_peers() || self.state.has_heavy.load(Ordering::Relaxed) {
+            self.mark_changes().await
+        } else {
+            Ok(())
+        }
     }
 
-    /// Like [`Statistics::freshen`], but skipped only if the last recomputation was within `interval`.
-    pub async fn freshen_after(&self, interval: Duration) -> BrokerResult<()> {
-        // Wait for an update in progress, so that the caller sees its results. On a timeout, serve the old statistics.
-        let Ok(mut work) = with_lock_timeout(self.work.lock()).await else { return Ok(()) };
-        work.recall();
-        let is_behind = self.activity.is_stale() || !work.changed.is_empty() || !work.groups.is_empty();
-        if !is_behind || work.freshened.is_some_and(|at| at.elapsed() < interval) {
+    /// Counts costly queues if their turn has come. Returns whether any broker has counted one since the last call.
+    pub async fn count_heavy(&self) -> BrokerResult<bool> {
+        if !self.state.has_heavy.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let (due, counted_at) = self.store.due_queues_above(LIGHT_COST_MAX).await?;
+        let has_news = std::mem::replace(&mut *self.state.heavy_counted_at.lock(), counted_at) != counted_at;
+        let hold = self.interval().saturating_mul(HEAVY_HOLD_INTERVALS);
+        if due.is_empty() || !self.store.begin_paced_run(HEAVY_TURN, hold).await? {
+            return Ok(has_news);
+        }
+        let began = Instant::now();
+        let counted = self.count(Worklist::new(due, self.rules(Pass::Routine, i64::MAX)), Some(began + WORK_MIN)).await;
+        let period = (began.elapsed() * (REST_FACTOR + 1)).max(self.interval() - self.poll_interval());
+        self.store.end_paced_run(HEAVY_TURN, period).await?;
+        counted.map(|_| true)
+    }
+
+    /// Counts the small queues that have changed. A request calls this before it reads statistics.
+    pub async fn freshen(&self) -> BrokerResult<()> {
+        // Wait for another request's count, so that the caller sees its results. On a timeout, serve the old statistics.
+        let Ok(mut freshened) = with_lock_timeout(self.state.freshened.lock()).await else { return Ok(()) };
+        let is_marking = self.state.unmarked.try_lock().map_or(true, |unmarked| !unmarked.0.is_empty());
+        let is_behind = self.activity.is_stale() || is_marking || self.state.has_marked.load(Ordering::Acquire);
+        if !is_behind || freshened.is_some_and(|at| at.elapsed() < FRESHEN_EVERY) {
             return Ok(());
         }
-        self.collect_changed(&mut work).await?;
-        self.sum_changed(&mut work, FRESHEN_PARTITIONS_MAX).await?;
-        work.freshened = Some(Instant::now());
+        match self.count_changed(Vec::new(), FRESHEN_COST_MAX).await {
+            Ok(false) => return Ok(()),
+            Ok(true) => {}
+            Err(BrokerError::NoDatabase(error)) if error.is_connection() => return Err(error.into()),
+            // A database that refuses writes can still serve the stored statistics.
+            Err(error) => tracing::debug!(%error, "could not update the statistics for a request"),
+        }
+        *freshened = Some(Instant::now());
         Ok(())
     }
 
-    /// Recomputes the statistics of every queue. Callers that arrive while this is running share the next run.
+    /// Counts the small queues that have changed or have a backlog.
+    pub async fn recount_small_backlogs(&self) -> BrokerResult<()> {
+        let _one_at_a_time = with_lock_timeout(self.state.freshened.lock()).await?;
+        self.count_changed(self.store.queues_with_backlog(RECOUNT_COST_MAX / 2).await?, RECOUNT_COST_MAX)
+            .await
+            .map(drop)
+    }
+
+    /// Counts every queue in full. Callers that arrive while this is running share the next run.
     pub async fn refresh(&self) -> BrokerResult<Refreshed> {
         let asked = Instant::now();
-        let mut work = with_lock_timeout(self.work.lock()).await?;
-        if let Some((started, done)) = work.refreshed.filter(|(started, _)| *started >= asked) {
+        let mut refreshed = with_lock_timeout(self.state.refreshed.lock()).await?;
+        if let Some((started, done)) = refreshed.filter(|(started, _)| *started >= asked) {
             tracing::debug!(?started, "skipped a statistics refresh because a newer one has already run");
             return Ok(done);
         }
-        let started = Instant::now();
-        self.collect_changed(&mut work).await?;
-        (work.sweep_scans, work.counts) = Default::default();
-        let (mut reached, mut small) = (0, Done::default());
-        loop {
-            let queues = self.store.queues_after(reached, SMALL_QUEUES_PER_STATEMENT as i64).await?;
-            let Some(last) = queues.last() else { break };
-            reached = last.0;
-            self.sum_small(&mut work, Reason::Sweep, &queues, &mut small).await?;
+        let (started, mut done, mut after) = (Instant::now(), Refreshed::default(), 0);
+        self.mark_changes().await?;
+        while let queues = self.store.queues_after(after).await?
+            && let Some(last) = queues.last()
+        {
+            after = last.queue.0;
+            let part = self.count(Worklist::new(queues, self.rules(Pass::Full, i64::MAX)), None).await?;
+            done.partitions += part.partitions;
+            done.queues += part.queues;
         }
-        let large = self.scan_queues(&mut work, Reason::Sweep, i64::MAX).await?;
-        work.changed.clear();
-        work.known.clear();
-        (work.changed_scans, work.sweep_scans) = Default::default();
-        let done = Refreshed {
-            partitions: small.partitions + large.partitions,
-            queues: small.queues + large.queues,
-            elapsed_ms: millis(started.elapsed()),
-        };
-        work.refreshed = Some((started, done));
+        done.elapsed_ms = millis(started.elapsed());
+        *refreshed = Some((started, done));
         Ok(done)
+    }
+
+    /// Marks the queues as due that this broker has changed since the last call.
+    pub async fn mark_changes(&self) -> BrokerResult<()> {
+        let mut unmarked = self.state.unmarked.lock().await;
+        let (changes, taken_at) = &mut *unmarked;
+        let (now, (queues, groups)) = (Instant::now(), self.activity.take_stale());
+        changes.queues.extend(queues);
+        changes.groups.extend(groups);
+        changes.edited.extend(self.activity.take_edited());
+        if !changes.is_empty() {
+            self.store.mark_due(changes, taken_at.map_or(self.interval(), |at| now - at)).await?;
+            self.state.has_marked.store(true, Ordering::Release);
+        }
+        *unmarked = (Changes::default(), Some(now));
+        Ok(())
     }
 
     /// Recomputes the stored size of each queue whose segments have changed, sleeping between steps to limit the load.
@@ -262,149 +241,37 @@ impl Statistics {
         Ok(())
     }
 
-    /// Adds the queues that have changed since the last call to `work`, so that their statistics are recomputed.
-    async fn collect_changed(&self, work: &mut Work) -> BrokerResult<()> {
-        let (queues, groups) = self.activity.take_stale();
-        work.add(queues);
-        self.activity.take_edited().into_iter().for_each(|queue| work.counts.discard(queue));
-        work.groups.extend(groups);
-        if !work.groups.is_empty() {
-            let groups: Vec<i32> = work.groups.iter().map(|group| group.0).collect();
-            let queues = self.store.queues_of_groups(&groups).await?;
-            work.groups.clear();
-            work.add(queues);
-        }
-        Ok(())
+    fn rules(&self, pass: Pass, cost_max: i64) -> Rules {
+        Rules { pass, cost_max, interval: self.interval() }
     }
 
-    async fn sum_changed(&self, work: &mut Work, partitions_max: i64) -> BrokerResult<()> {
-        let mut done = Done::default();
-        while done.cost() < partitions_max && !work.changed.is_empty() {
-            let queues: Vec<QueueId> = work.changed.iter().take(SMALL_QUEUES_PER_STATEMENT).copied().collect();
-            let summed = self.sum_small(work, Reason::Change, &queues, &mut done).await;
-            if !is_connection_error(&summed) {
-                work.changed.drain(..queues.len()).for_each(|queue| {
-                    work.known.remove(&queue);
-                });
-            }
-            summed?;
+    /// Counts the due queues and then `others`, as far as `budget` reaches. Returns whether any was due.
+    async fn count_changed(&self, others: Vec<Due>, budget: i64) -> BrokerResult<bool> {
+        self.mark_changes().await?;
+        let due = self.store.due_queues_up_to(budget).await?.due;
+        let is_idle = due.is_empty();
+        let list = Worklist::new(due.into_iter().chain(others), self.rules(Pass::Routine, budget));
+        self.count(list.within(budget), None).await?;
+        if is_idle && !self.activity.is_stale() {
+            self.state.has_marked.store(false, Ordering::Release);
         }
-        Ok(())
+        Ok(!is_idle)
     }
 
-    async fn sweep(&self, work: &mut Work, mut reached: i32, partitions_max: i64) -> BrokerResult<i32> {
-        let (mut done, mut queues_left) = (Done::default(), SWEEP_QUEUES_MAX);
-        while done.cost() < partitions_max && queues_left > 0 {
-            let mut queues = self.store.queues_after(reached, SMALL_QUEUES_PER_STATEMENT as i64).await?;
-            let Some(last) = queues.last() else { return Ok(0) };
-            reached = last.0;
-            queues_left -= queues.len() as i64;
-            let rest = self.config.interval().saturating_mul(SWEEP_REST_INTERVALS);
-            let resting = self.store.recently_counted(&queues, RESTING_PARTITIONS_MIN, rest).await?;
-            queues.retain(|queue| !work.changed_scans.contains(*queue) && !resting.contains(queue));
-            self.sum_small(work, Reason::Sweep, &queues, &mut done).await?;
-        }
-        Ok(reached)
-    }
-
-    /// Computes and saves the statistics of the small queues in `queues`, and schedules scans of the large ones.
-    async fn sum_small(
-        &self,
-        work: &mut Work,
-        reason: Reason,
-        queues: &[QueueId],
-        done: &mut Done,
-    ) -> BrokerResult<()> {
-        let (scans, counts) = work.parts(reason);
-        let (large, queues): (Vec<QueueId>, Vec<QueueId>) = queues.iter().partition(|queue| scans.contains(**queue));
-        large.into_iter().for_each(|queue| scans.add(queue));
-        if queues.is_empty() {
-            return Ok(());
-        }
-        let skips: Vec<_> = queues.iter().map(|queue| (*queue, counts.reused(*queue).skip())).collect();
-        let summed = match self.store.sum_queues(&skips, SMALL_PARTITIONS_MAX).await {
-            // One queue with very many groups may be the cause, and would fail the same statement in every update.
-            Err(error) if error.is_timeout() => {
-                tracing::warn!(%error, "computing statistics timed out; continuing with one queue at a time");
-                queues.into_iter().for_each(|queue| scans.add(queue));
-                return Ok(());
-            }
-            summed => summed?,
-        };
-        let mut small = Vec::new();
-        for QueueSums { mut stats, is_large } in summed {
-            let reused = counts.reused(stats.queue);
-            done.partitions += stats.sums.partitions;
-            done.rows += stats.sums.waiting + reused.letters_read(stats.dead_letters);
-            if is_large {
-                scans.add(stats.queue);
-            } else {
-                counts.complete(&mut stats, &reused);
-                small.push(stats);
-            }
-        }
-        done.queues += small.len() as i64;
-        Ok(self.store.save_stats(&small).await?)
-    }
-
-    /// Continues computing the statistics of large queues, for about `partitions_max` partitions.
-    async fn scan_queues(&self, work: &mut Work, reason: Reason, partitions_max: i64) -> BrokerResult<Done> {
-        let ((scans, counts), mut done) = (work.parts(reason), Done::default());
-        while done.cost() < partitions_max
-            && let Some(Turn { queue, scan, is_outdated }) = scans.turns.pop_front()
+    /// Counts and saves the queues of the list, and begins no batch after the deadline. The rest stays due.
+    async fn count(&self, mut list: Worklist, deadline: Option<Instant>) -> BrokerResult<Refreshed> {
+        let mut done = Refreshed::default();
+        while deadline.is_none_or(|deadline| Instant::now() < deadline)
+            && let Some(censuses) = list.count_next(&self.store).await?
         {
-            let result = self.scan_page(queue, scan, counts, &mut scans.positions, &mut done).await;
-            let is_due_again = is_outdated || is_connection_error(&result);
-            match result {
-                Ok(Some(scan)) => scans.turns.push_back(Turn { queue, scan: Some(scan), is_outdated }),
-                ended => {
-                    scans.turns.extend(is_due_again.then_some(Turn { queue, scan: None, is_outdated: false }));
-                    ended?;
-                }
-            }
+            self.store.save_censuses(&censuses).await?;
+            done.partitions += censuses.iter().map(|census| census.survey.partitions).sum::<i64>();
+            done.queues += censuses.len() as i64;
         }
-        Ok(done)
-    }
-
-    /// Adds one page of a queue's partitions to its totals, and saves the totals after the last page. Returns the state
-    /// to continue from if more pages remain.
-    async fn scan_page(
-        &self,
-        queue: QueueId,
-        scan: Option<Scan>,
-        counts: &mut Counts,
-        positions: &mut i64,
-        done: &mut Done,
-    ) -> BrokerResult<Option<Scan>> {
-        let mut scan = match scan {
-            Some(scan) => scan,
-            None => {
-                let reused = counts.reused(queue);
-                let (dead_letters, at) = self.store.count_dead_letters(queue, reused.skip()).await?;
-                done.rows += reused.letters_read(dead_letters);
-                Scan { dead_letters, at, reused, ..Scan::default() }
-            }
-        };
-        let page = self.store.sum_page(queue, scan.after.as_deref(), PAGE_PARTITIONS, scan.reused.skip()).await?;
-        let partitions = page.sums.partitions;
-        *positions += partitions * page.groups;
-        done.partitions += partitions;
-        done.rows += page.sums.waiting;
-        scan.sums.add(&page.sums);
-        if page.last.is_some() && partitions == PAGE_PARTITIONS {
-            scan.after = page.last;
-            return Ok(Some(scan));
+        if !list.deferred.is_empty() {
+            self.store.defer_queues(&list.deferred).await?;
+            self.state.has_heavy.fetch_or(list.deferred.iter().any(|due| due.cost > LIGHT_COST_MAX), Ordering::Relaxed);
         }
-        let mut stats = NewStats { queue, sums: scan.sums, dead_letters: scan.dead_letters, at: scan.at };
-        counts.complete(&mut stats, &scan.reused);
-        self.store.save_stats(&[stats]).await?;
-        done.queues += 1;
-        Ok(None)
+        list.failure.map_or(Ok(done), |error| Err(error.into()))
     }
-}
-
-/// Whether the database was unreachable. Computing a queue's statistics is retried only after such an error, so that a
-/// queue that always fails cannot block the others.
-fn is_connection_error<T>(done: &BrokerResult<T>) -> bool {
-    matches!(done, Err(BrokerError::NoDatabase(error)) if error.is_connection())
 }

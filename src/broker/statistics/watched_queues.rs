@@ -6,25 +6,28 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use metrics::{Counter, counter, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 
-use super::group_lags::{GroupLag, GroupLags};
 use crate::broker::concurrency::counted_map::CountedMap;
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::metrics::{self as names, ALL, OTHER_QUEUES as OTHERS};
 use crate::store::Store;
-use crate::store::statistics::watched_queues::{MINUTES_MAX, WatchedMinute, WatchedSnapshot};
+use crate::store::statistics::watched_queues::{MINUTES_MAX, WatchedGroup, WatchedMinute, WatchedSnapshot};
 
 /// The maximum number of queues with their own counters.
 pub const WATCHED_MAX: usize = 100;
 /// The maximum number of consumer groups whose acks are counted in per-queue metrics.
 const GROUPS_MAX: usize = 20_000;
+/// This many groups of a queue get all gauges. Further groups of a queue that the operator has named lack their partitions and counters.
+const SHOWN_GROUPS_MAX: usize = 20;
+/// A broker that cannot reload the gauges drops them after three intervals, or after this time if that is longer.
+const SAMPLE_LIFE_MIN: Duration = Duration::from_secs(10);
 
 /// Escapes a queue or group name for use as a Prometheus label value, by doubling every backslash. The exporter leaves
 /// `\\` and `\"` unchanged, so two different names could otherwise produce the same label.
@@ -62,9 +65,18 @@ struct Sample {
     at: Option<Instant>,
     snapshots: Vec<WatchedSnapshot>,
     minutes: Vec<WatchedMinute>,
-    lags: Vec<GroupLag>,
+    /// By queue, and then with the most deliverable and running messages first.
+    lags: Vec<WatchedGroup>,
+    life: Duration,
     /// The bytes per day of the queues without retention.
     growth: Vec<(String, i64)>,
+}
+
+impl Sample {
+    /// Returns the seconds since it was loaded, or `None` if it is missing or too old to export.
+    fn age(&self) -> Option<f64> {
+        Some(self.at?.elapsed()).filter(|age| *age < self.life).map(|age| age.as_secs_f64())
+    }
 }
 
 #[derive(Debug)]
@@ -81,7 +93,8 @@ pub struct WatchedQueues {
     /// The busiest queues of the last minute.
     busiest: Mutex<Vec<QueueId>>,
     sample: Mutex<Sample>,
-    lags: tokio::sync::Mutex<GroupLags>,
+    /// The queues that the operator has named.
+    named: Vec<String>,
 }
 
 impl Default for WatchedQueues {
@@ -96,6 +109,7 @@ impl WatchedQueues {
     pub fn new(names: &[String], busiest_max: usize) -> WatchedQueues {
         let names = names.iter().take(WATCHED_MAX);
         WatchedQueues {
+            named: names.clone().cloned().collect(),
             names: Mutex::new(names.map(|name| (name.clone(), Counters::of(name))).collect()),
             busiest_max,
             queues: ArcSwap::default(),
@@ -103,7 +117,6 @@ impl WatchedQueues {
             others: Counters::of(OTHERS),
             busiest: Mutex::default(),
             sample: Mutex::default(),
-            lags: tokio::sync::Mutex::default(),
         }
     }
 
@@ -144,7 +157,8 @@ impl WatchedQueues {
     }
 
     /// Reloads the per-queue metrics and the total number of dead letters from PostgreSQL.
-    pub async fn refresh(&self, store: &Store) -> BrokerResult<()> {
+    pub async fn refresh(&self, store: &Store, interval: Duration) -> BrokerResult<()> {
+        let life = interval.saturating_mul(3).max(SAMPLE_LIFE_MIN);
         gauge!(names::DLQ_DEPTH, "scope" => "cluster").set(store.dead_letter_depth().await? as f64);
         let busiest = std::mem::take(&mut *self.busiest.lock());
         if !busiest.is_empty() {
@@ -160,7 +174,7 @@ impl WatchedQueues {
         let growth = self.growth(store, &wanted).await?;
         if wanted.is_empty() {
             let at = (!growth.is_empty()).then(Instant::now);
-            *self.sample.lock() = Sample { at, growth, ..Sample::default() };
+            *self.sample.lock() = Sample { at, growth, life, ..Sample::default() };
             return Ok(());
         }
         let snapshots = store.watched_snapshots(TenantId::DEFAULT, &wanted).await?;
@@ -173,16 +187,29 @@ impl WatchedQueues {
         self.queues.store(Arc::new(queues.clone()));
         let minutes = store.watched_minutes(&ids).await?;
         let groups = store.watched_groups(&ids).await?;
-        let lags = self.lags.lock().await.refresh(store, &snapshots, &groups, &minutes).await?;
-        let groups: HashMap<GroupId, QueueId> = groups.iter().take(GROUPS_MAX).map(|g| (g.id, g.queue)).collect();
+        let lags = self.shown_groups(&groups);
+        let groups: HashMap<GroupId, QueueId> = groups.iter().take(GROUPS_MAX).map(|g| (g.id, g.queue_id)).collect();
         self.groups.retain(|group, _| groups.contains_key(group));
         for (group, queue) in groups {
             if let Some(counters) = queues.get(&queue) {
                 self.groups.insert(group, counters.clone());
             }
         }
-        *self.sample.lock() = Sample { at: Some(Instant::now()), snapshots, minutes, lags, growth };
+        *self.sample.lock() = Sample { at: Some(Instant::now()), snapshots, minutes, lags, life, growth };
         Ok(())
+    }
+
+    /// Chooses among groups that are sorted by queue. Work for consumers counts before lag, so that paused groups displace no other.
+    fn shown_groups(&self, groups: &[WatchedGroup]) -> Vec<WatchedGroup> {
+        let of_queue = |groups: &[WatchedGroup]| {
+            let mut counted: Vec<_> = groups.iter().filter(|group| group.age.is_some()).cloned().collect();
+            counted.sort_by_key(|group| std::cmp::Reverse((group.deliverable + group.running, group.lag)));
+            if !counted.first().is_some_and(|group| self.named.contains(&group.queue)) {
+                counted.truncate(SHOWN_GROUPS_MAX);
+            }
+            counted
+        };
+        groups.chunk_by(|one, next| one.queue_id == next.queue_id).flat_map(of_queue).collect()
     }
 
     /// Names the watched and the fastest growing queues. The fastest of the rest stands for them as [`OTHERS`].
@@ -210,16 +237,21 @@ impl WatchedQueues {
         }
     }
 
-    /// Returns the id, queue name and name of each consumer group that has gauges.
+    /// Returns the id, queue name and name of each consumer group that has all gauges.
     pub(super) fn groups(&self) -> Vec<(GroupId, String, String)> {
-        self.sample.lock().lags.iter().map(|lag| (lag.id, lag.queue.clone(), lag.group.clone())).collect()
+        let sample = self.sample.lock();
+        let lags = if sample.age().is_some() { sample.lags.as_slice() } else { &[] };
+        let shown = lags
+            .chunk_by(|one, next| one.queue_id == next.queue_id)
+            .flat_map(|groups| groups.iter().take(SHOWN_GROUPS_MAX));
+        shown.map(|group| (group.id, group.queue.clone(), group.group.clone())).collect()
     }
 
-    /// Renders the per-queue gauges as Prometheus text, or nothing if they are not loaded yet. Each scrape uses a new
-    /// recorder, so that the series of deleted queues and outdated minutes disappear.
+    /// Renders the per-queue gauges as Prometheus text, or nothing if they are not loaded or too old. Each scrape uses a
+    /// new recorder, so that the series of deleted queues and outdated minutes disappear.
     pub fn render(&self, parked: &HashMap<QueueId, usize>) -> String {
         let sample = self.sample.lock().clone();
-        let Some(since) = sample.at.map(|at| at.elapsed().as_secs_f64()) else { return String::new() };
+        let Some(since) = sample.age() else { return String::new() };
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             for metric in ALL.iter().filter(|metric| metric.labels.contains(&names::PER_QUEUE)) {
@@ -232,12 +264,8 @@ impl WatchedQueues {
             for (queue, bytes) in &sample.growth {
                 gauge!(names::QUEUE_GROWTH, "queue" => label_value(queue)).set(*bytes as f64);
             }
-            for lag in &sample.lags {
-                let labels = [("queue", label_value(&lag.queue)), ("group", label_value(&lag.group))];
-                gauge!(names::GROUP_LAG, &labels).set(lag.messages as f64);
-                gauge!(names::GROUP_LAG_SECONDS, &labels).set(lag.seconds);
-                gauge!(names::GROUP_DELIVERABLE, &labels).set(lag.deliverable.messages as f64);
-                gauge!(names::GROUP_DELIVERABLE_SECONDS, &labels).set(lag.deliverable.seconds);
+            for groups in sample.lags.chunk_by(|one, next| one.queue_id == next.queue_id) {
+                groups.iter().enumerate().for_each(|(nth, group)| show_group(group, nth < SHOWN_GROUPS_MAX, since));
             }
             let named = |minute: &WatchedMinute| sample.snapshots.iter().find(|s| s.queue_id == minute.queue_id);
             for minute in &sample.minutes {
@@ -282,6 +310,20 @@ fn show_snapshot(snapshot: &WatchedSnapshot, parked: usize, since: f64) {
     show(names::QUEUE_PARKED, parked as f64);
     if let Some(age) = snapshot.age {
         show(names::QUEUE_SNAPSHOT_AGE, age + since);
+    }
+}
+
+fn show_group(group: &WatchedGroup, with_partitions: bool, since: f64) {
+    let labels = [("queue", label_value(&group.queue)), ("group", label_value(&group.group))];
+    gauge!(names::GROUP_LAG, &labels).set(group.lag as f64);
+    gauge!(names::GROUP_LAG_SECONDS, &labels).set(group.lag_seconds);
+    gauge!(names::GROUP_DELIVERABLE, &labels).set(group.deliverable as f64);
+    gauge!(names::GROUP_DELIVERABLE_SECONDS, &labels).set(group.deliverable_seconds);
+    gauge!(names::GROUP_RUNNING, &labels).set(group.running as f64);
+    gauge!(names::GROUP_CENSUS_AGE, &labels).set(group.age.unwrap_or(0.0).max(0.0) + since);
+    for (state, partitions) in group.partitions.by_name().into_iter().filter(|_| with_partitions) {
+        let labels = [labels.as_slice(), &[("state", state.to_owned())]].concat();
+        gauge!(names::GROUP_PARTITIONS, &labels).set(partitions as f64);
     }
 }
 
@@ -344,6 +386,7 @@ mod tests {
         *watched.sample.lock() = Sample {
             growth: Vec::new(),
             lags: Vec::new(),
+            life: SAMPLE_LIFE_MIN,
             at: Some(Instant::now()),
             snapshots: vec![snapshot(1, "new"), snapshot(2, "old\"\\")],
             minutes: vec![minute(1, 70.0), minute(2, 301.0), minute(3, 10.0)],
@@ -354,5 +397,7 @@ mod tests {
         assert!(text.contains("regent_queue_parked_pops{queue=\"old\\\"\\\\\"} 0"), "{text}");
         assert!(text.contains("queen_queue_push_messages_per_minute{queue=\"new\"} 5"), "{text}");
         assert_eq!(text.matches("\nqueen_queue_push_messages_per_minute{").count(), 1, "{text}");
+        watched.sample.lock().life = Duration::ZERO;
+        assert_eq!(watched.render(&HashMap::new()), "", "a sample that cannot be reloaded is dropped");
     }
 }

@@ -21,6 +21,7 @@ use crate::broker::admin::groups::{PartitionSwitch, SeekTo, Switched, Unread};
 use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
+use crate::broker::inspect::groups::PartitionStates;
 use crate::broker::jobs::JobState;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::json::instant;
@@ -269,6 +270,11 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             div { dt { "Pending" } dd { (known(totals.map(|group| group.lag), count)) } }
             div { dt title=(LAG_MEANING) { "Lag" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
             div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
+            div { dt { "Partitions by state" } dd #states { (known(totals, |group| states(group.partitions))) } }
+            div { dt { "Running" } dd { (known(totals.map(|group| group.running), count)) } }
+            @if let Some(age) = totals.map(|group| group.age_seconds).filter(|age| *age > 0) {
+                div { dt { "Counted" } dd { (duration(age as f64)) " ago" } }
+            }
             div { dt { "Waiting consumers" } dd { (known(totals.map(|group| group.consumers.waiting), count)) } }
             div { dt { "Holding leases" } dd { (known(totals.map(|group| group.holders), count)) } }
             @if queue.options.max_concurrency > 0 { div { dt { "Concurrency limit" } dd { (count(queue.options.max_concurrency.into())) } } }
@@ -324,6 +330,12 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         .with_address(address)
         .show(state, visitor)
         .await
+}
+
+fn states(partitions: PartitionStates) -> String {
+    let used = partitions.by_name().into_iter().filter(|(_, partitions)| *partitions > 0);
+    let parts: Vec<String> = used.map(|(state, partitions)| format!("{} {state}", count(partitions))).collect();
+    if parts.is_empty() { "none behind".to_owned() } else { parts.join(", ") }
 }
 
 fn seek_form(selection: &Selection) -> Html {

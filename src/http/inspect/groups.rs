@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
 use super::problems::ListedProblem;
-use crate::broker::inspect::groups::{CursorLag, GroupTotals};
+use crate::broker::inspect::groups::{CursorLag, CursorList, GroupTotals, PartitionStates};
 use crate::broker::problems::{Problem, ProblemFilter};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
@@ -29,6 +29,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]])
         .responses(&[ResponseSpec::new("200", "One row per consumer group and partition").of(array(&LaggingPartition::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "Get a consumer group's position and lag on each partition" => one)
+        .query(&[&[Parameter::new("partition", Kind::Text, "List only the partitions with this name")]])
         .responses(&[ResponseSpec::new("200", "The group's cursors by queue name. An unknown group has none").of(Schema::Map(&GroupCursors::SCHEMA))]),
 ];
 
@@ -47,7 +48,14 @@ models! {
         partitions_with_lag: i64,
         /// Number of messages that the group has not completed.
         total_lag: i64,
-        /// Age of the oldest of these messages, in seconds. On an unordered queue, only the wait of deliverable messages counts.
+        /// Number of these messages that wait only for a consumer.
+        deliverable_messages: i64,
+        /// Number of these messages that are under a lease.
+        running_messages: i64,
+        partitions_by_state: PartitionsByState,
+        /// Seconds since these figures were last known to be current. Only large queues are not counted for the request.
+        census_age_seconds: i64,
+        /// Age of the oldest uncompleted message, in seconds. On an unordered queue, only the wait of deliverable messages counts.
         max_time_lag: i64,
         /// `Lagging` means more than five minutes behind. `Dead` means that the group has consumed nothing.
         state: &'a str = words(&["Stable", "Lagging", "Dead"]),
@@ -79,6 +87,20 @@ models! {
         consumers: Option<GroupConsumers<'a>>,
     }
 
+    /// The partitions in which a group has a backlog or is paused.
+    struct PartitionsByState {
+        /// A message waits only for a consumer.
+        ready: i64,
+        /// Consumers hold all messages that can be delivered.
+        leased: i64,
+        /// The messages wait for a retry or a delay.
+        waiting: i64,
+        /// A limit of the partition or of the group holds back a message.
+        limited: i64,
+        /// The partition, the group or the queue is paused.
+        paused: i64,
+    }
+
     /// The consumers of a group on one queue, over all brokers.
     struct GroupConsumers<'a> {
         /// Number of long polls that are waiting for messages.
@@ -99,7 +121,7 @@ models! {
     struct GroupCursors<'a> {
         conflation: bool,
         partitions: Vec<GroupCursor<'a>>,
-        /// Present if this queue has more cursors, or further queues were left out.
+        /// Present if this queue may have more cursors, or further queues were left out. The slowest partitions then come first.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         truncated: bool,
     }
@@ -202,6 +224,7 @@ fn row_of<'a>(totals: &'a GroupTotals, consumers: Option<GroupConsumers<'a>>) ->
         GroupTotals { has_consumed: true, .. } => "Stable",
         _ => "Dead",
     };
+    let PartitionStates { ready, leased, waiting, limited, paused } = totals.partitions;
     ConsumerGroup {
         name: &totals.group,
         topics: vec![&totals.queue],
@@ -210,6 +233,10 @@ fn row_of<'a>(totals: &'a GroupTotals, consumers: Option<GroupConsumers<'a>>) ->
         partition_cursors: totals.cursors,
         partitions_with_lag: totals.lagging,
         total_lag: totals.lag,
+        deliverable_messages: totals.deliverable,
+        running_messages: totals.running,
+        partitions_by_state: PartitionsByState { ready, leased, waiting, limited, paused },
+        census_age_seconds: totals.age_seconds,
         max_time_lag: totals.lag_seconds,
         state,
         storage: "segments",
@@ -260,19 +287,18 @@ fn lagging_row(cursor: &CursorLag, ids: IdSpace) -> LaggingPartition<'_> {
     }
 }
 
-/// Lists a group's cursors by queue. If the row limit cuts the list short, the last queue is marked as `truncated`.
-pub async fn one(state: AppState, caller: Caller, Path(group): Path<String>) -> ApiResult {
+/// Lists a group's cursors by queue.
+pub async fn one(state: AppState, caller: Caller, Path(group): Path<String>, query: Query) -> ApiResult {
     check_name("group", &group)?;
-    let (cursors, more) = state.broker()?.group_list().cursors(caller.tenant, &group).await?;
+    let partition = query.name("partition")?;
+    let CursorList { cursors, cut_from } =
+        state.broker()?.group_list().cursors(caller.tenant, &group, partition).await?;
     let mut queues = Vec::new();
     for queue in cursors.chunk_by(|a, b| a.queue == b.queue) {
         let Some(first) = queue.first() else { continue };
         let partitions = queue.iter().map(partition_row).collect();
-        queues
-            .push((first.queue.as_str(), GroupCursors { conflation: first.conflation, partitions, truncated: false }));
-    }
-    if let Some((_, last)) = queues.last_mut() {
-        last.truncated = more;
+        let truncated = cut_from.as_ref().is_some_and(|cut| first.queue >= *cut);
+        queues.push((first.queue.as_str(), GroupCursors { conflation: first.conflation, partitions, truncated }));
     }
     Ok(reply(&ByQueue(queues)))
 }

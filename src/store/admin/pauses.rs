@@ -65,6 +65,10 @@ const SWITCH: &str = concat!(
     pause_columns!("c")
 );
 
+/// A census skips a finished partition unless its row has been written. This runs after the pause has committed, because a
+/// partition must not stay locked while an application holds the cursor.
+const TOUCH: &str = "UPDATE queen.log_partitions SET last_offset = last_offset WHERE id = $1";
+
 impl Store {
     pub async fn pause_target(&self, queue: QueueName<&str>, group: &str, partition: &str) -> StoreResult<PauseTarget> {
         let query = sqlx::query_as(TARGET).bind(queue.tenant.0).bind(queue.name).bind(group).bind(partition);
@@ -89,14 +93,19 @@ impl Store {
         partition: PartitionId,
         switch: PartitionSwitch,
     ) -> StoreResult<Option<Pause>> {
-        match self.switch_cursor(group, partition, switch).await? {
-            None if switch == PartitionSwitch::Resume => Ok(Some(Pause::default())),
-            None => {
-                self.seed_cursors(&[(group, partition)], SeedWait::Long).await?;
-                self.switch_cursor(group, partition, switch).await
-            }
-            pause => Ok(pause),
+        let mut pause = self.switch_cursor(group, partition, switch).await?;
+        if switch == PartitionSwitch::Resume {
+            return Ok(Some(pause.unwrap_or_default()));
         }
+        if pause.is_none() {
+            self.seed_cursors(&[(group, partition)], SeedWait::Long).await?;
+            pause = self.switch_cursor(group, partition, switch).await?;
+        }
+        // The pause holds either way, and the next full census finds it.
+        if let Err(error) = sqlx::query(TOUCH).bind(partition.0).execute(&self.claims).timed(DURING).await {
+            tracing::debug!(%error, "the statistics will show a pause late");
+        }
+        Ok(pause)
     }
 
     async fn switch_cursor(

@@ -104,26 +104,6 @@ macro_rules! positions {
     };
 }
 
-/// Like `positions!`, for many partitions of the queue with the id `$queue`. It reads the groups once, instead of once
-/// per partition.
-macro_rules! positions_in_queue {
-    ($queue:literal, $counts:literal) => {
-        concat!(
-            "(WITH registered AS MATERIALIZED (SELECT * FROM queen.consumer_groups WHERE queue_id + 0 = ",
-            $queue,
-            " AND mode IS NOT NULL) SELECT ",
-            $crate::store::catalog::positions::position_part!(registered_columns),
-            "FROM registered g ",
-            $crate::store::catalog::positions::position_part!(join_cursor, $counts),
-            "UNION ALL ",
-            $crate::store::catalog::positions::position_part!(unregistered_cursors),
-            "AND ",
-            $crate::store::catalog::positions::position_part!(has_unregistered, $queue),
-            ")"
-        )
-    };
-}
-
 /// Like `positions!`, but reads only the group with the id `$group`, which must belong to the queue of `p`.
 macro_rules! position_of {
     ($group:literal) => {
@@ -141,19 +121,15 @@ macro_rules! position_of {
 
 /// SQL for a `FROM` list that pairs each partition `p` of the queues that match `$queues` with each consumer group's position `c` in it. It
 /// reads the groups and the partitions of each queue once. The partitions are sorted by id, so that consecutive lookups
-/// of cursors and segments use the same pages. The optional `$partitions` selects only some partitions of the queue `q`.
+/// of cursors and segments use the same pages.
 macro_rules! positions_of_queues {
     ($queues:literal) => {
-        $crate::store::catalog::positions::positions_of_queues!($queues, "queen.log_partitions WHERE queue_id = q.id")
-    };
-    ($queues:literal, $partitions:expr) => {
         concat!(
             "(SELECT id, max_concurrency_per_partition, max_rate_per_partition FROM queen.queues WHERE ",
             $queues,
             " OFFSET 0) q CROSS JOIN LATERAL ( \
-               WITH partitions AS MATERIALIZED (SELECT id, name, log_start, last_offset, last_write_at FROM ",
-            $partitions,
-            " ORDER BY id + 0) \
+               WITH partitions AS MATERIALIZED (SELECT id, name, log_start, last_offset, last_write_at FROM queen.log_partitions \
+                 WHERE queue_id = q.id ORDER BY id + 0) \
                SELECT c.* FROM queen.consumer_groups g CROSS JOIN LATERAL (SELECT p.name, p.log_start, p.last_offset, ",
             $crate::store::catalog::positions::position_part!(registered_columns),
             "FROM partitions p ",
@@ -179,6 +155,4 @@ macro_rules! unfinished {
     };
 }
 
-pub(in crate::store) use {
-    position_of, position_part, positions, positions_in_queue, positions_of_queues, start_of, unfinished,
-};
+pub(in crate::store) use {position_of, position_part, positions, positions_of_queues, start_of, unfinished};

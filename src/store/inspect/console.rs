@@ -13,6 +13,7 @@ use crate::store::dead_letters::{letters_in, original_id};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::spellings::{name_pattern, text_pattern};
 use crate::store::inspect::waits::limited_cursor;
+use crate::store::statistics::group_stats::slowest_partitions;
 use crate::store::{Store, optional_name};
 
 /// Dead letters are grouped by their error message, of which only this many leading characters are compared.
@@ -290,7 +291,7 @@ impl Store {
 
     /// Lists a group's position in the partitions where it lags most. If `text` is not empty, lists the partitions
     /// whose names contain it instead. For a missing group, all retained messages count as lag. The query scans all
-    /// partitions of the queue.
+    /// partitions of the queue, except that a wide queue's slowest partitions are those of its last census.
     pub async fn positions_of_group(
         &self,
         queue: QueueId,
@@ -309,12 +310,17 @@ impl Store {
             unfinished!(),
             " d) AS failures, \
                      CASE WHEN c.uncharged_attempts >= $5 AND p.last_offset > w.committed THEN c.uncharged_attempts ELSE 0 END \
-                       AS stuck_deliveries, count(*) OVER () AS matches \
-                   FROM queen.log_partitions p LEFT JOIN LATERAL ",
+                       AS stuck_deliveries, greatest(count(*) OVER (), counted.partitions) AS matches \
+                   FROM (SELECT) one LEFT JOIN (SELECT s.group_id, s.ready + s.leased + s.waiting + s.limited + s.paused AS partitions \
+                       FROM queen.group_stats s WHERE $3 = '' AND s.cursors > 10000 \
+                         AND s.group_id = (SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2) OFFSET 0) counted ON true \
+                   CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND counted.group_id IS NULL UNION ALL ",
+            slowest_partitions!("counted.group_id"),
+            ") p LEFT JOIN LATERAL ",
             position_of!("(SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2)"),
             " c ON true \
                    CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), p.log_start - 1) AS committed, c.group_id) w \
-                   WHERE p.queue_id = $1 AND CASE WHEN $3 = '' THEN p.last_offset > w.committed OR c.paused_until > statement_timestamp() \
+                   WHERE CASE WHEN $3 = '' THEN p.last_offset > w.committed OR c.paused_until > statement_timestamp() \
                      ELSE p.name ~ $3 END \
                    ORDER BY c.paused_until = 'infinity' IS TRUE DESC, stuck_deliveries DESC, lag DESC, p.name LIMIT $4) x \
              LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE x.lag > 0 AND s.partition_id = x.id \

@@ -7,24 +7,11 @@ use uuid::Uuid;
 use crate::ids::{QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
 use crate::store::retention::windows::{max_wait_seconds, retention_seconds};
 use crate::store::statistics::consumers::live_counts;
 
 /// A queue's new dead letters are counted up to this number.
 pub const LETTERS_MAX: i64 = 100;
-/// The cursors of small queues that one pass reads. A queue with more than half of them is large.
-const PASS_CURSORS: i64 = 10_000;
-
-/// A condition on the statistics `s`: the queue's groups are worth a check. A busy queue always has pending messages, so
-/// with many partitions they must have been old when they were counted, or nothing must have happened since.
-macro_rules! has_backlog {
-    () => {
-        "s.pending > 0 AND (s.partitions <= 5000 OR s.oldest_pending_at < s.computed_at - interval '30 seconds' \
-           OR s.computed_at < now() - make_interval(secs => 60 + s.partitions / 1000))"
-    };
-}
-pub(super) use has_backlog;
 
 /// The columns of [`Expiry`] for the queue `q`.
 macro_rules! expiry_columns {
@@ -40,46 +27,21 @@ macro_rules! expiry_columns {
 }
 pub(in crate::store) use expiry_columns;
 
-/// Takes the queues whose check is most overdue. A group costs as much as ten cursors. The large queues together get
-/// 2,000 cursors per second, which is about 1% of a core, and a fifth of that after ten minutes without a push. A queue
-/// whose turn would come less than every 20 minutes is too large: its cursors are not read. A queue that is large only
-/// through its many groups is recognized by its postponed check. The statistics of a queue that is growing quickly can be
-/// minutes old, so the partitions of a queue that seems small are counted.
-const TAKE_BACKLOGS: &str = concat!(
-    "WITH backlogs AS MATERIALIZED (SELECT queue_id, partitions, pending, oldest_pending_at, last_write_at, check_at FROM queen.stats s WHERE ",
-    has_backlog!(),
-    "), due AS MATERIALIZED (SELECT s.*, g.groups, w.seconds, w.seconds > 1200 AS is_too_large, w.seconds BETWEEN 1 AND 1200 AS is_large, \
-         CASE WHEN w.seconds > 1200 THEN 10 ELSE c.cursors END AS cursors \
-       FROM (SELECT * FROM backlogs WHERE (check_at BETWEEN clock_timestamp() AND now() + interval '61 minutes') IS NOT TRUE \
-             ORDER BY check_at NULLS FIRST LIMIT 1000) s, \
+/// Takes the queues with a backlog whose last check is longest ago: up to 1,000, with about 10,000 groups.
+const TAKE_BACKLOGS: &str = "WITH due AS MATERIALIZED (SELECT s.*, g.groups, sum(g.groups) OVER (ORDER BY check_at NULLS FIRST, queue_id) - g.groups AS before \
+       FROM (SELECT queue_id, pending, oldest_pending_at, last_write_at, CASE WHEN check_at <= clock_timestamp() THEN check_at END AS check_at \
+             FROM queen.stats WHERE pending > 0 ORDER BY 5 NULLS FIRST LIMIT 1000) s, \
          LATERAL (SELECT count(*) AS groups FROM (SELECT FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[s.queue_id]) \
-           ORDER BY g.queue_id, g.name LIMIT 10000) g) g, \
-         LATERAL (SELECT g.groups * (s.partitions + 10) AS cursors) c, \
-         LATERAL (SELECT CASE WHEN c.cursors > $1::bigint / 2 \
-           THEN c.cursors / 2000 * greatest((SELECT count(*) FROM backlogs WHERE partitions > 5000), 1) ELSE 0 END AS seconds) w), \
-     taken AS MATERIALIZED (SELECT * FROM (SELECT *, \
-           sum(cursors) OVER (PARTITION BY is_large ORDER BY check_at NULLS FIRST, queue_id) - cursors AS before FROM due) d \
-       WHERE before < $1 AND ($2 OR NOT is_large)), \
-     postponed AS (UPDATE queen.stats s SET check_at = now() + make_interval(secs => CASE WHEN t.is_large \
-         THEN least(least(t.cursors / 2000 * ((SELECT count(*) FROM backlogs WHERE partitions > 5000 OR check_at > now()) \
-             + (t.partitions <= 5000)::int), 1200) \
-           * CASE WHEN t.last_write_at < now() - interval '10 minutes' THEN 5 ELSE 1 END, 3600) ELSE 0 END) \
+           ORDER BY g.queue_id, g.name LIMIT 10000) g) g), \
+     taken AS MATERIALIZED (SELECT * FROM due WHERE before < 10000), \
+     postponed AS (UPDATE queen.stats s SET check_at = now() \
        FROM taken t, LATERAL (SELECT ctid AS address FROM queen.stats WHERE queue_id = t.queue_id FOR NO KEY UPDATE SKIP LOCKED) l \
        WHERE s.ctid = l.address) \
-     SELECT q.id, q.tenant, q.name, t.pending, t.is_too_large, \
-       t.is_large OR NOT t.is_too_large AND (SELECT count(*) > $1::bigint / 2 FROM ",
-    descending_page!("t.queue_id", "NULL::text", "$1::bigint / 2 + 1", "$3"),
-    ") AS is_large, \
-       t.groups, q.paused_at IS NOT NULL AS is_paused, now() AS at, \
+     SELECT q.id, q.tenant, q.name, t.pending, t.groups, q.paused_at IS NOT NULL AS is_paused, now() AS at, \
        CASE WHEN q.profile IS NOT NULL THEN (SELECT t.last_write_at FROM queen.queues o \
          WHERE o.profile ->> 'deadLetterQueue' = q.name COLLATE \"default\" AND (o.tenant = q.tenant) IS TRUE LIMIT 1) END AS redriven_at, \
-       t.oldest_pending_at + make_interval(secs => greatest(q.delayed_processing, q.window_buffer, 0)) AS deliverable_at, \
-       t.is_too_large AND (q.max_concurrency_per_partition > 0 OR q.max_rate_per_partition > 0) AND EXISTS ( \
-         SELECT FROM generate_series(0, 3) ago, LATERAL (SELECT FROM queen.queue_minutes WHERE queue_id = q.id AND pop_messages > 0 \
-           AND bucket = date_trunc('minute', now()) - make_interval(mins => ago) LIMIT 1) m) AS is_limited, ",
-    expiry_columns!(),
-    " FROM taken t, LATERAL (SELECT * FROM queen.queues WHERE id = t.queue_id OFFSET 0) q WHERE NOT q.fenced"
-);
+       t.oldest_pending_at + make_interval(secs => greatest(q.delayed_processing, q.window_buffer, 0)) AS deliverable_at \
+     FROM taken t, LATERAL (SELECT * FROM queen.queues WHERE id = t.queue_id OFFSET 0) q WHERE NOT q.fenced";
 
 /// A series of dead letters ends with a gap of an hour. Expired messages are no longer listed once their queue keeps
 /// messages for longer.
@@ -137,17 +99,9 @@ pub struct Backlog {
     pub tenant: TenantId,
     pub name: String,
     pub pending: i64,
-    /// Whether reading the queue's cursors takes too long for a request to wait.
-    pub is_large: bool,
-    /// Whether the queue has so many cursors that it is judged by its statistics alone.
-    pub is_too_large: bool,
     /// The number of consumer groups, counted up to 10,000.
     pub groups: i64,
     pub is_paused: bool,
-    /// Whether a queue that is too large has delivered messages under a limit per partition in the last minutes.
-    pub is_limited: bool,
-    #[sqlx(flatten)]
-    pub expiry: Expiry,
     /// When the oldest pending message could first be delivered.
     pub deliverable_at: Option<DateTime<Utc>>,
     /// If this is the dead-letter queue of an SQS queue, when it last received a message.
@@ -176,12 +130,9 @@ pub struct Symptom {
 }
 
 impl Store {
-    /// Returns the queues whose groups should be checked now, and schedules their next check.
-    pub async fn take_backlogs(&self, with_large: bool) -> StoreResult<Vec<Backlog>> {
-        let query = sqlx::query_as(TAKE_BACKLOGS).bind(PASS_CURSORS).bind(with_large).bind(self.has_old_versions());
-        let mut backlogs: Vec<Backlog> = query.fetch_all(&self.claims).timed("problems").await?;
-        backlogs.retain(|queue| with_large || !queue.is_large);
-        Ok(backlogs)
+    /// Returns the queues whose backlog should be checked now.
+    pub async fn take_backlogs(&self) -> StoreResult<Vec<Backlog>> {
+        sqlx::query_as(TAKE_BACKLOGS).fetch_all(&self.claims).timed("problems").await
     }
 
     pub async fn symptoms(&self) -> StoreResult<Vec<Symptom>> {

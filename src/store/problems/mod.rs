@@ -9,7 +9,6 @@ use uuid::Uuid;
 use crate::ids::{QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use checks::has_backlog;
 
 /// Something that needs an operator's attention. Its texts are stored and logged, so they must not quote a message.
 #[derive(Clone, Debug, Default, sqlx::FromRow)]
@@ -83,14 +82,11 @@ const SAVE: &str = "WITH found AS MATERIALIZED ( \
        (source, is_critical, group_name, title, found, remedy, command, amount, unit) = (excluded.source, excluded.is_critical, \
          excluded.group_name, excluded.title, excluded.found, excluded.remedy, excluded.command, excluded.amount, excluded.unit)";
 
-const PURGE: &str = concat!(
-    "DELETE FROM queen.problems WHERE id = ANY (ARRAY (SELECT id FROM queen.problems p \
+const PURGE: &str = "DELETE FROM queen.problems WHERE id = ANY (ARRAY (SELECT id FROM queen.problems p \
      WHERE source LIKE 'broker %' AND source NOT IN (SELECT 'broker ' || id FROM queen.brokers WHERE last_seen > now() - interval '1 minute') \
-       OR queue IS NOT NULL AND (SELECT NOT q.fenced AND (p.source NOT LIKE 'backlog %' OR p.source = 'backlog ' || q.id AND (SELECT ",
-    has_backlog!(),
-    " FROM queen.stats s WHERE s.queue_id = q.id)) FROM queen.queues q WHERE q.tenant = p.tenant AND q.name = p.queue) IS NOT TRUE \
-     FOR UPDATE SKIP LOCKED))"
-);
+       OR queue IS NOT NULL AND (SELECT NOT q.fenced AND (p.source NOT LIKE 'backlog %' OR p.source = 'backlog ' || q.id \
+         AND (SELECT s.pending > 0 FROM queen.stats s WHERE s.queue_id = q.id)) FROM queen.queues q WHERE q.tenant = p.tenant AND q.name = p.queue) IS NOT TRUE \
+     FOR UPDATE SKIP LOCKED))";
 
 const LIST: &str = "SELECT p.*, r.of_kind FROM ( \
        SELECT id, count(*) OVER (PARTITION BY kind) AS of_kind, row_number() OVER (PARTITION BY kind ORDER BY is_critical DESC, since, id) AS nth \

@@ -1,13 +1,14 @@
 //! The statements that compute and store statistics: the message counts of each queue, and per-minute counters.
 
 pub mod backlog;
+pub mod census;
 pub mod consumers;
-mod deliverable;
 pub mod group_minutes;
+pub mod group_stats;
 pub mod growth;
 pub mod lease_acks;
 pub mod minutes;
-mod sharing;
+pub mod schedule;
 pub mod sizes;
-pub mod snapshots;
+mod turns;
 pub mod watched_queues;

@@ -1,15 +1,10 @@
 //! Reads the data for the watched queues, which are the queues that have their own metric series. Reading one queue
 //! costs a few index lookups, however many other queues exist.
 
-use chrono::{DateTime, Utc};
-
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::catalog::positions::positions_in_queue;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
-use crate::store::statistics::backlog::position_lag;
-use crate::store::statistics::deliverable::{deliverable_backlog, is_group_held};
+use crate::store::statistics::group_stats::{PartitionStates, group_states, valid_at};
 
 /// Per-minute counters that are older than this many minutes are no longer exported as metrics.
 pub const MINUTES_MAX: i32 = 5;
@@ -21,53 +16,36 @@ const GROUPS_MAX: i64 = 1_000;
 pub struct WatchedSnapshot {
     pub queue_id: i32,
     pub name: String,
-    pub is_unordered: bool,
     pub retained: i64,
     pub pending: i64,
     pub leased: i64,
     pub dead_letters: i64,
     pub oldest_pending_age: f64,
-    /// On an ordered queue with one group, the pending messages that wait for no pause or delay, and their longest wait.
-    pub deliverable: i64,
-    pub deliverable_age: f64,
     /// Seconds since these statistics were computed, or `None` if they never were.
     pub age: Option<f64>,
-    pub computed_at: Option<DateTime<Utc>>,
 }
 
 /// A consumer group of a queue for which per-queue metrics are exported.
-#[derive(Clone, Debug)]
-pub struct WatchedGroup {
-    pub id: GroupId,
-    pub queue: QueueId,
-    pub name: String,
-    /// Whether the group has subscribed to the queue, which gives it a position in every partition. An unsubscribed
-    /// group has a position only in partitions where it has a cursor row.
-    pub is_registered: bool,
-    /// Whether a pause or a limit holds back the whole group.
-    pub is_held: bool,
-}
-
-/// The lag of one consumer group, summed over one page of a queue's partitions.
 #[derive(Clone, Debug, sqlx::FromRow)]
-pub struct PageLag {
-    /// The number of partitions in the page.
-    pub partitions: i64,
-    /// The name of the page's last partition.
-    pub last: Option<String>,
-    /// The consumer group. `None` means that this row sums the partitions that no group reads.
-    pub group_id: Option<i32>,
-    /// The number of uncompleted messages.
-    pub messages: i64,
-    /// The number of messages that the group has not received yet. On an ordered queue, it equals `messages`.
-    pub undelivered: i64,
-    /// The number of messages of an unordered queue that wait for another delivery.
-    pub waiting: i64,
-    /// The age of the oldest uncompleted message, or 0 if there is none.
-    pub seconds: f64,
+pub struct WatchedGroup {
+    #[sqlx(try_from = "i32")]
+    pub id: GroupId,
+    #[sqlx(try_from = "i32")]
+    pub queue_id: QueueId,
+    pub queue: String,
+    #[sqlx(rename = "group_name")]
+    pub group: String,
+    /// Seconds since the figures were last known to be current. If this is `None`, the group has not been counted yet.
+    pub age: Option<f64>,
+    /// The number of messages that the group has not completed, and the age of the oldest, or 0.
+    pub lag: i64,
+    pub lag_seconds: f64,
     /// The messages that wait only for a consumer, and their longest wait.
     pub deliverable: i64,
     pub deliverable_seconds: f64,
+    pub running: i64,
+    #[sqlx(flatten)]
+    pub partitions: PartitionStates,
 }
 
 /// The activity of one queue on all brokers during one minute.
@@ -93,19 +71,16 @@ impl Store {
     /// Reads the precomputed statistics of the named queues. Names that do not exist are skipped.
     pub async fn watched_snapshots(&self, tenant: TenantId, names: &[String]) -> StoreResult<Vec<WatchedSnapshot>> {
         sqlx::query_as(
-            "SELECT q.id AS queue_id, u.name, NOT q.ordered AS is_unordered, coalesce(s.appended - s.evicted, 0) AS retained, \
+            "SELECT q.id AS queue_id, u.name, coalesce(s.appended - s.evicted, 0) AS retained, \
                coalesce(s.pending, 0) AS pending, coalesce(s.processing, 0) AS leased, \
                coalesce(s.dead_letters, 0) AS dead_letters, \
                coalesce(greatest(extract(epoch FROM clock_timestamp() - s.oldest_pending_at), 0), 0)::float8 \
                  AS oldest_pending_age, \
-               CASE WHEN v.seconds >= 0 THEN greatest(s.pending - s.held, 0) ELSE 0 END AS deliverable, greatest(v.seconds, 0) AS deliverable_age, \
-               extract(epoch FROM clock_timestamp() - s.computed_at)::float8 AS age, s.computed_at \
+               extract(epoch FROM clock_timestamp() - s.computed_at)::float8 AS age \
              FROM unnest($1::text[]) AS u (name) \
-             CROSS JOIN LATERAL (SELECT q.id, q.ordered, q.delayed_processing FROM queen.queues q \
+             CROSS JOIN LATERAL (SELECT q.id FROM queen.queues q \
                WHERE q.tenant = $2 AND q.name = u.name LIMIT 1) q \
-             LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = ANY (ARRAY[q.id]) LIMIT 1) s ON true \
-             CROSS JOIN LATERAL (SELECT date_part('epoch', clock_timestamp() - s.deliverable_since) \
-               - greatest(q.delayed_processing, 0) AS seconds) v",
+             LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = ANY (ARRAY[q.id]) LIMIT 1) s ON true",
         )
         .bind(names)
         .bind(tenant.0)
@@ -146,64 +121,23 @@ impl Store {
         .await
     }
 
-    /// Lists the consumer groups of these queues, up to [`GROUPS_MAX`] per queue.
+    /// Lists the consumer groups of these queues with their stored figures, up to [`GROUPS_MAX`] per queue.
     pub async fn watched_groups(&self, queues: &[QueueId]) -> StoreResult<Vec<WatchedGroup>> {
-        let rows: Vec<(i32, i32, String, bool, bool)> = sqlx::query_as(concat!(
-            "SELECT g.id, u.queue_id, g.name, g.mode IS NOT NULL, ",
-            is_group_held!(),
-            " FROM unnest($1::int[]) AS u (queue_id) CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = u.queue_id OFFSET 0) q \
+        sqlx::query_as(concat!(
+            "SELECT g.id, u.queue_id, q.name AS queue, g.name AS group_name, coalesce(s.lag, 0) AS lag, \
+               coalesce(s.running, 0) AS running, states.*, date_part('epoch', statement_timestamp() - s.at) AS age, \
+               greatest(date_part('epoch', s.at - s.oldest_at), 0) AS lag_seconds, \
+               greatest(date_part('epoch', s.at - CASE WHEN states.deliverable > 0 THEN s.deliverable_at END), 0) AS deliverable_seconds \
+             FROM unnest($1::int[]) AS u (queue_id) CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = u.queue_id OFFSET 0) q \
              CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
-               ORDER BY g.queue_id, g.name LIMIT $2) g",
+               ORDER BY g.queue_id, g.name LIMIT $2) g \
+             LEFT JOIN LATERAL (SELECT *, ",
+            valid_at!("u.queue_id"),
+            " AS at FROM queen.group_stats s WHERE group_id = g.id OFFSET 0) s ON true",
+            group_states!()
         ))
         .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
         .bind(GROUPS_MAX)
-        .fetch_all(&self.pool)
-        .timed("watched queues")
-        .await?;
-        let group = |(id, queue, name, is_registered, is_held)| WatchedGroup {
-            id: GroupId(id),
-            queue: QueueId(queue),
-            name,
-            is_registered,
-            is_held,
-        };
-        Ok(rows.into_iter().map(group).collect())
-    }
-
-    /// Sums each consumer group's lag over one page of up to `limit` partitions. Pages run in descending name order,
-    /// and `after` is the last name of the previous page. Returns no rows when no partitions are left.
-    ///
-    /// Without `counts_deliveries`, [`PageLag::messages`] is only an upper bound on an unordered queue.
-    pub async fn group_lags_page(
-        &self,
-        queue: QueueId,
-        after: Option<&str>,
-        limit: i64,
-        counts_deliveries: bool,
-    ) -> StoreResult<Vec<PageLag>> {
-        sqlx::query_as(concat!(
-            "WITH page AS MATERIALIZED (SELECT * FROM ",
-            descending_page!("$1", "$2::text", "$3", "$4"),
-            ") SELECT (SELECT count(*) FROM page) AS partitions, (SELECT min(name) FROM page) AS last, c.group_id, \
-               sum(w.lag)::bigint AS messages, \
-               sum(greatest(p.last_offset - greatest(c.handed_out, w.first - 1), 0))::bigint AS undelivered, \
-               coalesce(sum(c.handed_out - c.net_position - c.leased_messages), 0)::bigint AS waiting, \
-               greatest(extract(epoch FROM statement_timestamp() - min(s.created_at)), 0)::float8 AS seconds, \
-               coalesce(sum(v.messages), 0)::bigint AS deliverable, \
-               greatest(extract(epoch FROM statement_timestamp() - min(v.since)), 0)::float8 AS deliverable_seconds \
-             FROM (SELECT delayed_processing, max_concurrency_per_partition, max_rate_per_partition FROM queen.queues WHERE id = $1 OFFSET 0) q \
-             CROSS JOIN page p LEFT JOIN LATERAL ",
-            positions_in_queue!("$1", "$5"),
-            " c ON true",
-            position_lag!(),
-            deliverable_backlog!(),
-            "GROUP BY c.group_id"
-        ))
-        .bind(queue.0)
-        .bind(after)
-        .bind(limit)
-        .bind(self.has_old_versions())
-        .bind(counts_deliveries)
         .fetch_all(&self.pool)
         .timed("watched queues")
         .await

@@ -76,7 +76,7 @@ async fn a_queue_whose_retention_fails_stops_no_other_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_queue_whose_statistics_time_out_stops_no_other() {
-    let db = with_costly_positions(1, "PERFORM pg_sleep(60)").await;
+    let db = with_costly_positions(1, "PERFORM pg_sleep(60) WHERE reader IS NOT NULL").await;
     db.execute("UPDATE queen.queues SET retention_enabled = false; DELETE FROM queen.stats").await;
     let broker = Broker::tuned(&db.url, |config| {
         (config.statistics.stats_interval_ms, config.postgres.statement_timeout_ms) = (200, 1_500);

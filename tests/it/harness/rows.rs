@@ -142,7 +142,7 @@ impl Database {
     pub async fn per_table(&self, query: impl Fn(&str) -> String) -> BTreeMap<String, String> {
         let tables: Vec<String> = sqlx::query_scalar(
             "SELECT tablename::text FROM pg_tables WHERE schemaname = 'queen' AND tablename <> ALL
-                ('{migrations,audit_trail,deleted_queues,brokers,broker_words,clock,consumer_reports,lease_acks,problems,unread_expiries,stats,turns,queue_minutes,broker_minutes,group_minutes,lag_minutes,lifetime,loop_leases,retention_queues,retention_rechecks,empty_partitions,undrained_spools}')",
+                ('{migrations,audit_trail,deleted_queues,brokers,broker_words,clock,consumer_reports,lease_acks,problems,unread_expiries,stats,group_stats,censuses,turns,queue_minutes,broker_minutes,group_minutes,lag_minutes,lifetime,loop_leases,retention_queues,retention_rechecks,empty_partitions,undrained_spools}')",
         )
         .fetch_all(&self.pool)
         .await

@@ -235,37 +235,18 @@ async fn every_kind_of_claim_returns_the_messages_that_another_broker_stored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statistics_are_left_to_the_broker_that_is_computing_them() {
-    let team = Team::start(2, |config| config.statistics.stats_interval_ms = 200).await;
+async fn statistics_are_left_to_the_broker_that_has_the_turn() {
+    let team = Team::start(2, without_statistics).await;
     let appended = async || {
         let sql = "SELECT coalesce(sum(appended), 0)::bigint FROM queen.stats";
         sqlx::query_scalar::<_, i64>(sql).fetch_one(&team.db.pool).await.unwrap()
     };
-    team.broker(0).push_ids("q", "p", ["1"]).await;
-    eventually(PATIENCE, async || appended().await == 1).await;
-    // Nobody gets a turn for the sweep of unchanged queues, and a third broker keeps renewing its right to the queue.
-    team.db
-        .execute("CREATE FUNCTION queen.nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
-        .await;
-    team.db
-        .execute("CREATE TRIGGER nothing BEFORE INSERT ON queen.turns FOR EACH ROW EXECUTE FUNCTION queen.nothing()")
-        .await;
-    let renew =
-        async || team.db.execute("UPDATE queen.stats SET summed_by = gen_random_uuid(), summing_at = now()").await;
-    let mut pushed = 1;
-    // A late renewal lets a broker take over, so one quiet round is enough.
-    eventually(3 * PATIENCE, async || {
-        renew().await;
-        pushed += 1;
-        team.broker(1).push_ids("q", "p", [pushed.to_string()]).await;
-        team.reset().await;
-        eventually(PATIENCE, async || {
-            renew().await;
-            team.calls("AS is_taken").await >= 3 || appended().await == pushed
-        })
-        .await;
-        appended().await < pushed
-    })
-    .await;
-    eventually(PATIENCE, async || appended().await == pushed).await;
+    team.broker(0).run_now("statistics").await;
+    team.broker(1).push_ids("q", "p", ["1"]).await;
+    team.broker(1).run_now("statistics").await;
+    assert_eq!(appended().await, 0);
+    // The sweep has passed this queue, so only the mark of the other broker leads to it.
+    team.db.execute("UPDATE queen.turns SET taken_at = taken_at - interval '1 day', reached = 1000000000").await;
+    team.broker(0).run_now("statistics").await;
+    assert_eq!(appended().await, 1);
 }

@@ -5,7 +5,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Database, Pop, Road, TestBroker, without_statistics};
+use crate::harness::{Broker, Database, PATIENCE, Pop, Road, TestBroker, eventually, without_statistics};
 
 const JOBS: i64 = 2_500;
 
@@ -75,13 +75,10 @@ async fn an_interval_reads_under_half_of_the_waiting_jobs_and_still_shows_new_on
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reused_count_is_repeated_after_ten_intervals() {
     let db = after_an_outage(&["g"], "failed").await;
-    let broker = Broker::tuned(&db.url, without_statistics).await;
+    let broker = Broker::tuned(&db.url, |config| config.statistics.stats_interval_ms = 100).await;
     broker.post("/api/v1/stats/refresh", "").await.expect(200);
     db.execute("DELETE FROM queen.deliveries WHERE log_offset BETWEEN 1 AND 100").await;
-    for _ in 0..10 {
-        broker.run_now("statistics").await;
-    }
-    assert_eq!(number(&db, "SELECT pending FROM queen.stats").await, JOBS - 100);
+    eventually(PATIENCE, async || number(&db, "SELECT pending FROM queen.stats").await == JOBS - 100).await;
     broker.stop().await;
 }
 
@@ -126,14 +123,14 @@ async fn a_queue_does_not_wait_for_the_recount_of_a_wider_one() {
     broker.run_now("statistics").await;
     broker.push((0..100).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect()).await;
     let pending = "SELECT coalesce(sum(pending), 0)::bigint FROM queen.stats";
-    for expected in [100, 102] {
-        broker.run_now("statistics").await;
+    for (task, expected) in [("statistics", 100), ("heavy_statistics", 102)] {
+        broker.run_now(task).await;
         assert_eq!(number(&broker.db, pending).await, expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_check_of_a_wide_backlog_is_spread_over_passes() {
+async fn a_wide_backlog_is_checked_in_the_next_pass() {
     let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
     broker.run_now("problems").await;
     add_wide_queue(&broker, 25_000).await;
@@ -142,10 +139,8 @@ async fn the_check_of_a_wide_backlog_is_spread_over_passes() {
     broker.post("/api/v1/stats/refresh", "").await.expect(200);
     end_interval(&broker.db).await;
     let found = "SELECT count(*) FROM queen.problems p WHERE kind = 'group_lagging' AND p::text LIKE '%with 2 pending messages%'";
-    for expected in [0, 1] {
-        broker.run_now("problems").await;
-        assert_eq!(number(&broker.db, found).await, expected);
-    }
+    broker.run_now("problems").await;
+    assert_eq!(number(&broker.db, found).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -170,22 +165,47 @@ async fn the_cursors_of_an_unchanged_queue_are_not_read_in_every_interval() {
     }
     broker.stop().await;
     let per_interval = (rows_read(&db, "log_consumers").await - before) / 12;
-    assert!((1..PARTITIONS).contains(&per_interval), "{per_interval} rows");
+    assert!((1..PARTITIONS / 3).contains(&per_interval), "{per_interval} rows");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_that_has_outgrown_its_statistics_is_checked_in_pages() {
+async fn a_request_does_not_count_a_queue_that_has_outgrown_its_statistics() {
     let broker = TestBroker::cold(without_statistics).await;
     broker.push_ids("q", "p", ["m"]).await;
     broker.pop(&Pop::queue("q").group("g").all()).await;
     broker.run_now("statistics").await;
-    let store = broker.db.store().await;
-    let kinds = async |with_large| -> Vec<bool> {
-        store.take_backlogs(with_large).await.unwrap().iter().map(|queue| queue.is_large).collect()
-    };
-    assert_eq!(kinds(false).await, [false]);
     let items: Value = (0..5_000).map(|n| json!({ "queue": "q", "partition": n.to_string(), "payload": n })).collect();
     broker.push_body(json!({ "items": items }).to_string()).await.expect(201);
-    assert_eq!([kinds(true).await, kinds(false).await], [vec![true], vec![]]);
-    store.close().await;
+    broker.get("/api/v1/resources/queues").await.expect(200);
+    assert_eq!(number(&broker.db, "SELECT pending FROM queen.stats").await, 1);
+    broker.run_now("statistics").await;
+    assert_eq!(number(&broker.db, "SELECT pending FROM queen.stats").await, 5_001);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_to_an_idle_wide_queue_reads_few_cursors() {
+    let broker = TestBroker::cold(without_statistics).await;
+    add_wide_queue(&broker, 20_000).await;
+    broker.pop(&Pop::partition("wide", "missing").group("g").all()).await;
+    let db = broker.stop_keeping_the_database().await;
+    let cursors = "INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
+                   SELECT p.id, g.id, p.last_offset FROM queen.log_partitions p, queen.consumer_groups g";
+    db.execute(cursors).await;
+    let broker = Broker::tuned(&db.url, without_statistics).await;
+    // A transaction of another test can hold back the horizon.
+    let is_past = "SELECT (horizon > (SELECT max(xmin::text::bigint) FROM queen.log_partitions))::int::bigint FROM queen.censuses";
+    eventually(3 * PATIENCE, async || {
+        broker.post("/api/v1/stats/refresh", "").await.expect(200);
+        number(&db, is_past).await == 1
+    })
+    .await;
+    broker.stop().await;
+    let before = rows_read(&db, "log_consumers").await;
+    let broker = Broker::tuned(&db.url, without_statistics).await;
+    broker.push_ids("wide", "a", ["n"]).await;
+    broker.run_now("statistics").await;
+    assert_eq!(number(&db, "SELECT lag FROM queen.group_stats").await, 1);
+    broker.stop().await;
+    let read = rows_read(&db, "log_consumers").await - before;
+    assert!((1..100).contains(&read), "{read} cursors");
 }

@@ -1,5 +1,6 @@
 //! What is shown is what happened.
 
+mod census;
 mod costs;
 mod figures;
 mod job_problems;
@@ -8,4 +9,5 @@ mod problems;
 mod waits;
 mod watched_queues;
 
+pub use census::count;
 pub use job_problems::problems as problems_of;

@@ -82,60 +82,18 @@ async fn unfinished_messages_that_expire_are_reported_once_and_are_not_consumed(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_backlog_is_checked_rarely_and_never_for_a_request() {
+async fn a_large_backlog_is_judged_by_its_census_and_not_counted_for_a_request() {
     let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
-    for queue in ["small", "large", "large and current", "empty"] {
+    for queue in ["small", "large"] {
         broker.push_ids(queue, "p", ["m"]).await;
-        broker.pop(&if queue == "empty" { one(queue).auto_ack() } else { one(queue) }).await;
+        broker.pop(&Pop::partition(queue, "missing").group("g").all()).await;
     }
+    broker.db.age(600).await;
     broker.post("/api/v1/stats/refresh", "").await.expect(200);
-    let enlarge = "UPDATE queen.stats SET partitions = 1000000,
-                     oldest_pending_at = computed_at - CASE name WHEN 'large' THEN interval '1 hour' ELSE '0' END
-                   FROM queen.queues WHERE id = queue_id AND name LIKE 'large%'";
+    let enlarge = "UPDATE queen.censuses SET cost = 10000000 FROM queen.queues WHERE id = queue_id AND name = 'large';
+                   UPDATE queen.group_stats SET lag = 77";
     broker.db.execute(enlarge).await;
-    let store = broker.db.store().await;
-    for (with_large, expected) in [(false, "small"), (true, "large small"), (true, "small")] {
-        let mut names: Vec<String> =
-            store.take_backlogs(with_large).await.unwrap().into_iter().map(|queue| queue.name).collect();
-        names.sort_unstable();
-        assert_eq!(names.join(" "), expected);
-    }
-    store.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backlog_in_ten_million_partitions_is_reported_from_the_statistics() {
-    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
-    broker.push_ids("q", "p", ["m"]).await;
-    broker.pop(&one("q")).await;
-    broker.post("/api/v1/stats/refresh", "").await.expect(200);
-    // A recount can overwrite these figures.
-    eventually(PATIENCE, async || {
-        let enlarge = "UPDATE queen.stats SET partitions = 10000000, oldest_pending_at = now() - interval '1 hour'";
-        broker.db.execute(enlarge).await;
-        found(&broker, "group_lagging").await.iter().any(|text| text.contains("too large to check each group"))
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queues_with_many_groups_share_the_budget_for_checks() {
-    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
-    for queue in ["a", "b", "c"] {
-        broker.push_ids(queue, "p", ["m"]).await;
-        for group in 0..20 {
-            broker.pop(&one(queue).group(&format!("g{group}"))).await;
-        }
-    }
-    broker.post("/api/v1/stats/refresh", "").await.expect(200);
-    broker.db.execute("UPDATE queen.stats SET partitions = 4990").await;
-    let store = broker.db.store().await;
-    for _ in 0..3 {
-        assert_eq!(store.take_backlogs(true).await.unwrap().len(), 1);
-    }
-    // Each queue has 100,000 cursors, and all three share 2,000 per second.
-    let longest = "SELECT date_part('epoch', max(check_at - computed_at)) FROM queen.stats";
-    let seconds: f64 = sqlx::query_scalar(longest).fetch_one(&broker.db.pool).await.unwrap();
-    assert!(seconds >= 150.0, "{seconds}");
-    store.close().await;
+    let texts = found(&broker, "group_lagging").await;
+    let has = |words: &str| texts.iter().any(|text| text.contains(words));
+    assert!(texts.len() == 2 && has("with 77 pending messages") && has("with 1 pending message"), "{texts:?}");
 }

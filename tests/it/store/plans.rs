@@ -81,7 +81,7 @@ async fn plans_of_empty_tables_stay_linear_when_the_tables_have_grown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_statistics_of_a_large_queue_read_its_groups_once_per_page() {
+async fn the_statistics_of_a_large_queue_read_its_groups_once() {
     let broker = quiet(|_| {}).await;
     broker.push((0..500).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect()).await;
     assert!(!broker.pop(&Pop::partition("q", "p0").group("g").all()).await.is_empty());
@@ -93,8 +93,8 @@ async fn the_statistics_of_a_large_queue_read_its_groups_once_per_page() {
     };
     let queue = sqlx::query_scalar("SELECT id FROM queen.queues").fetch_one(&db.pool).await.unwrap();
     let (before, store) = (group_scans().await, db.store().await);
-    let sums = store.sum_page(QueueId(queue), None, 2_000, Default::default()).await.unwrap().sums;
-    assert_eq!((sums.partitions, sums.pending), (500, 500));
+    let census = crate::statistics::count(&store, QueueId(queue), 1_000).await;
+    assert_eq!((census.survey.partitions, census.backlog.pending), (500, 500));
     store.close().await;
     eventually(PATIENCE, async || group_scans().await > before).await;
     let scans = group_scans().await - before;

@@ -1,7 +1,8 @@
--- Trigger: deletes the scan mark of a deleted group.
+-- Trigger: deletes the scan mark and the statistics of a deleted group.
 CREATE OR REPLACE FUNCTION queen.delete_scan_mark() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     DELETE FROM queen.scan_marks WHERE group_id = OLD.id;
+    DELETE FROM queen.group_stats WHERE group_id = OLD.id;
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.delete_scan_mark FROM PUBLIC;

@@ -52,12 +52,15 @@ async fn a_row_has_the_keys_of_the_table() {
         let at = row.as_object_mut().unwrap().remove(key).unwrap();
         assert!(at.as_str().is_some_and(|at| at.len() == 24 && at.ends_with('Z')), "{key}: {at}");
     }
-    assert!(row["maxTimeLag"].take().as_i64().is_some_and(|seconds| (0..60).contains(&seconds)));
+    for key in ["maxTimeLag", "censusAgeSeconds"] {
+        assert!(row[key].take().as_i64().is_some_and(|seconds| (0..60).contains(&seconds)), "{key}");
+    }
     assert_eq!(
         row,
         json!({"name": "g 1", "topics": ["q 1"], "queueName": "q 1", "members": 2, "partitionCursors": 2,
                "partitionsWithLag": 1, "totalLag": 1, "maxTimeLag": null, "state": "Stable", "storage": "segments",
-               "subscriptionMode": "all", "conflation": false})
+               "subscriptionMode": "all", "conflation": false, "deliverableMessages": 0, "runningMessages": 1, "censusAgeSeconds": null,
+               "partitionsByState": {"ready": 0, "leased": 1, "waiting": 0, "limited": 0, "paused": 0}})
     );
 }
 

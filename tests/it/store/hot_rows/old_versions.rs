@@ -82,12 +82,8 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     .await;
     let _dump = open_dump(&db).await;
     let store = store_with_old_versions(&db).await;
-    let sums = &store.sum_queues(&[(queue, Default::default())], 64).await.unwrap()[0].stats.sums;
-    assert_eq!((sums.partitions, sums.pending, sums.leases), (2, 3, 2));
-    let page = store.sum_page(queue, None, 1, Default::default()).await.unwrap();
-    let next = store.sum_page(queue, page.last.as_deref(), 5, Default::default()).await.unwrap();
-    assert_eq!((page.sums.pending, next.sums.pending, next.sums.partitions), (2, 1, 1));
-    assert_eq!(store.group_lags_page(queue, None, 5, true).await.unwrap().len(), 2);
+    let census = crate::statistics::count(&store, queue, 0).await;
+    assert_eq!((census.survey.partitions, census.backlog.pending, census.backlog.leases), (2, 3, 2));
     assert_eq!(store.count_deliverable(group, &[partition], 10, 0).await.unwrap().0, 0);
     let extension = Extension { lease: LeaseId(lease.parse().unwrap()), seconds: Some(7_200) };
     assert_eq!(store.extend_leases(&[extension]).await.unwrap()[0].renewed, 1);
