@@ -19,9 +19,10 @@ use super::text::{
 use super::trends::Trend;
 use crate::broker::admin::groups::{PartitionSwitch, SeekTo, Switched, Unread};
 use crate::broker::admin::queues::QueueSwitch;
+use crate::broker::catalog::queues::Queue;
 use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
-use crate::broker::inspect::groups::PartitionStates;
+use crate::broker::inspect::groups::{GroupTotals, PartitionStates};
 use crate::broker::jobs::JobState;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::json::instant;
@@ -262,27 +263,10 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         // A live update can only fill an element that the page already has.
         html! { section.table.jobs #waiting data-live {} }
     };
-    let (slots, per_second) = (queue.options.max_concurrency_per_partition, queue.options.max_rate_per_partition.0);
     let may_pause = visitor.rights.may("switch-partition");
     let body = html! {
         (notice)
-        dl.facts #facts data-live {
-            div { dt { "Pending" } dd { (known(totals.map(|group| group.lag), count)) } }
-            div { dt title=(LAG_MEANING) { "Lag" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
-            div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
-            div { dt { "Partitions by state" } dd #states { (known(totals, |group| states(group.partitions))) } }
-            div { dt { "Running" } dd { (known(totals.map(|group| group.running), count)) } }
-            @if let Some(age) = totals.map(|group| group.age_seconds).filter(|age| *age > 0) {
-                div { dt { "Counted" } dd { (duration(age as f64)) " ago" } }
-            }
-            div { dt { "Waiting consumers" } dd { (known(totals.map(|group| group.consumers.waiting), count)) } }
-            div { dt { "Holding leases" } dd { (known(totals.map(|group| group.holders), count)) } }
-            @if queue.options.max_concurrency > 0 { div { dt { "Concurrency limit" } dd { (count(queue.options.max_concurrency.into())) } } }
-            @if queue.options.max_messages_per_second > 0 { div { dt { "Rate limit" } dd { (count(queue.options.max_messages_per_second.into())) "/s" } } }
-            @if slots > 0 { div { dt { "Concurrency per partition" } dd { (slots) } } }
-            @if per_second > 0.0 { div { dt { "Rate per partition" } dd { (per_second) "/s" } } }
-            div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
-        }
+        (facts(&queue, totals))
         (notes)
         (wait_notes(totals.as_slice(), false))
         (trend.charts())
@@ -330,6 +314,29 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         .with_address(address)
         .show(state, visitor)
         .await
+}
+
+fn facts(queue: &Queue, totals: Option<&GroupTotals>) -> Html {
+    let (slots, per_second) = (queue.options.max_concurrency_per_partition, queue.options.max_rate_per_partition.0);
+    html! {
+        dl.facts #facts data-live {
+            div { dt { "Pending" } dd { (known(totals.map(|group| group.lag), count)) } }
+            div { dt title=(LAG_MEANING) { "Lag" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
+            div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
+            div { dt { "Partitions by state" } dd #states { (known(totals, |group| states(group.partitions))) } }
+            div { dt { "Running" } dd { (known(totals.map(|group| group.running), count)) } }
+            @if let Some(age) = totals.map(|group| group.age_seconds).filter(|age| *age > 0) {
+                div { dt { "Counted" } dd { (duration(age as f64)) " ago" } }
+            }
+            div { dt { "Waiting consumers" } dd { (known(totals.map(|group| group.consumers.waiting), count)) } }
+            div { dt { "Holding leases" } dd { (known(totals.map(|group| group.holders), count)) } }
+            @if queue.options.max_concurrency > 0 { div { dt { "Concurrency limit" } dd { (count(queue.options.max_concurrency.into())) } } }
+            @if queue.options.max_messages_per_second > 0 { div { dt { "Rate limit" } dd { (count(queue.options.max_messages_per_second.into())) "/s" } } }
+            @if slots > 0 { div { dt { "Concurrency per partition" } dd { (slots) } } }
+            @if per_second > 0.0 { div { dt { "Rate per partition" } dd { (per_second) "/s" } } }
+            div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
+        }
+    }
 }
 
 fn states(partitions: PartitionStates) -> String {
