@@ -1,6 +1,6 @@
 //! The list of problems that the console, `regent doctor`, `regent group`, the log and the metrics show.
 //!
-//! The list is a table, so all brokers show the same one (`docs/internals/decisions/problems.md`). In each interval, one broker runs the
+//! The list is a table, so all brokers show the same one (`docs/internals/decisions/administration.md`). In each interval, one broker runs the
 //! checks that read the database, and every broker adds what only it can know. A request for the list runs the checks
 //! early, and first counts the small queues again. Backlogs are judged by the stored results of their census.
 

@@ -1,4 +1,4 @@
-//! Stores the list of problems, which all brokers share (`docs/internals/decisions/problems.md`).
+//! Stores the list of problems, which all brokers share (`docs/internals/decisions/administration.md`).
 
 pub mod checks;
 
