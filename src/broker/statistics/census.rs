@@ -15,11 +15,13 @@ const COST_MIN: i64 = 10;
 #[derive(Debug)]
 pub struct Worklist {
     queues: VecDeque<Due>,
+    /// The queues that must be counted alone, although their stored cost is small. They come first.
+    retries: Vec<Due>,
     rules: Rules,
     /// The cost after which no further batch begins.
     budget: i64,
     /// The queues that cost more than the rules allow, or have failed.
-    pub deferred: Vec<Due>,
+    deferred: Vec<Due>,
     /// The last error of a single queue.
     pub failure: Option<StoreError>,
 }
@@ -29,7 +31,7 @@ impl Worklist {
     pub fn new(queues: impl IntoIterator<Item = Due>, rules: Rules) -> Worklist {
         let mut seen = HashSet::new();
         let queues = queues.into_iter().filter(|due| due.cost <= rules.cost_max && seen.insert(due.queue)).collect();
-        Worklist { queues, rules, budget: i64::MAX, deferred: Vec::new(), failure: None }
+        Worklist { queues, retries: Vec::new(), rules, budget: i64::MAX, deferred: Vec::new(), failure: None }
     }
 
     pub fn within(self, budget: i64) -> Worklist {
@@ -46,14 +48,14 @@ impl Worklist {
         match store.count_queues(&batch, self.rules).await {
             Ok((censuses, outgrown)) => {
                 for due in outgrown {
-                    if due.cost > self.rules.cost_max { self.deferred.push(due) } else { self.queues.push_front(due) }
+                    if due.cost > self.rules.cost_max { self.deferred.push(due) } else { self.retries.push(due) }
                 }
                 return Ok(Some(censuses));
             }
             Err(error) if error.is_connection() || error.is_outdated() => return Err(error.into()),
             Err(error) if batch.len() > 1 => {
                 tracing::warn!(%error, "computing statistics failed; continuing with one queue at a time");
-                batch.iter().for_each(|due| self.queues.push_front(raised(due, SMALL_COST_MAX)));
+                self.retries.extend(batch.iter().map(|due| raised(due, SMALL_COST_MAX)));
             }
             // Among the costly queues it has more time, and delays no cheap one.
             Err(error) => {
@@ -64,7 +66,16 @@ impl Worklist {
         Ok(Some(Vec::new()))
     }
 
+    /// Takes the uncounted queues whose cost has risen. Unless that is stored, the next turn forms the same batch.
+    pub fn take_deferred(&mut self) -> Vec<Due> {
+        self.deferred.drain(..).chain(self.retries.drain(..)).collect()
+    }
+
     fn next_batch(&mut self) -> Vec<Due> {
+        if let Some(due) = self.retries.pop_if(|_| self.budget > 0) {
+            self.budget -= due.cost;
+            return vec![due];
+        }
         let is_small = |due: &Due| due.cost <= SMALL_COST_MAX;
         let (mut batch, mut larger) = (Vec::new(), Vec::new());
         while self.budget > 0

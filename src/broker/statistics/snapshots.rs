@@ -268,9 +268,10 @@ impl Statistics {
             done.partitions += censuses.iter().map(|census| census.survey.partitions).sum::<i64>();
             done.queues += censuses.len() as i64;
         }
-        if !list.deferred.is_empty() {
-            self.store.defer_queues(&list.deferred).await?;
-            self.state.has_heavy.fetch_or(list.deferred.iter().any(|due| due.cost > LIGHT_COST_MAX), Ordering::Relaxed);
+        let deferred = list.take_deferred();
+        if !deferred.is_empty() {
+            self.store.defer_queues(&deferred).await?;
+            self.state.has_heavy.fetch_or(deferred.iter().any(|due| due.cost > LIGHT_COST_MAX), Ordering::Relaxed);
         }
         list.failure.map_or(Ok(done), |error| Err(error.into()))
     }
