@@ -1,0 +1,230 @@
+package regent
+
+import (
+	"encoding/json"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"time"
+)
+
+// A lease covers the jobs of one pop. It belongs to the worker's mutex, apart from the fields that are set before its jobs start.
+type lease struct {
+	id          string
+	duration    time.Duration
+	ordered     bool
+	retryLimit  int
+	acksMayWait bool
+	receivedAt  time.Time
+	startDelay  time.Duration // for a suspect
+	isSuspect   bool
+
+	users              int // the download, the lanes and the unconfirmed acks for which the lease is renewed
+	renewAt, expiresAt time.Time
+	renewing           bool
+	// Jobs that handlers have acknowledged in their own transactions. One that was rolled back returns when the lease expires,
+	// so the broker is asked about them only if the lease is renewed for other jobs.
+	unverified []*delivery
+}
+
+// A lane is jobs that run one after another: a partition's part of a pop, or a single job of an unordered queue.
+type lane struct {
+	key     laneKey
+	lease   *lease
+	jobs    []*delivery
+	readyAt time.Time
+
+	next     int      // the first job that is not complete
+	started  int      // how many jobs a handler has received
+	end      int      // the first job that has failed, or len(jobs)
+	failure  *failure // of that job; it is sent when the earlier jobs are complete
+	call     *call    // the call of the handler that has some of the jobs
+	rejected bool     // the broker has refused an ack, although the lease may continue for other lanes
+	released bool
+}
+
+// Lanes with the same key never run at the same time.
+type laneKey struct {
+	partition string
+	offset    int64 // only on an unordered queue
+}
+
+func (l *lane) isRetry() bool             { return l.jobs[0].failures > 0 }
+func (l *lane) isLost(now time.Time) bool { return l.rejected || now.After(l.lease.expiresAt) }
+
+// newLease returns a lease with one user.
+func (w *worker) newLease(id string, duration time.Duration, from time.Time) *lease {
+	l := &lease{id: id, duration: duration, users: 1}
+	l.extend(from)
+	w.leases[l] = struct{}{}
+	return l
+}
+
+func (l *lease) extend(from time.Time) {
+	l.renewAt, l.expiresAt = from.Add(l.duration/3), from.Add(l.duration)
+}
+
+func (w *worker) unuse(l *lease) {
+	if l.users--; l.users == 0 {
+		w.forget(l)
+	}
+}
+
+// forget ends a lease for good, even if a late renewal succeeds, because its handlers are being interrupted.
+func (w *worker) forget(l *lease) {
+	delete(w.leases, l)
+	l.expiresAt = time.Time{}
+	if l.isSuspect {
+		l.isSuspect = false
+		suspects.leave()
+	}
+}
+
+// keepLeases renews leases, and gives up the jobs that are lost or have waited too long. It takes mu.
+func (w *worker) keepLeases() {
+	for sleep(w.alive, tick) {
+		w.mu.Lock()
+		now := time.Now()
+		w.frozen, w.tickedAt = max(w.frozen, now.Sub(w.tickedAt)-tick), now
+		// Waiting for a slow broker must not shrink the pops, which would load it even more.
+		if w.freeSlots < w.Concurrency {
+			w.recentJobs /= 2
+		}
+		w.dispatch()
+		if w.stopping.Err() == nil {
+			w.evict(func(l *lane) bool {
+				overdue := w.active[l.key] == l && now.Sub(l.readyAt)-maxSlotWait > w.BatchWait
+				if overdue {
+					w.recentJobs = 0
+				}
+				return overdue || l.isLost(now)
+			})
+		}
+		w.renewDue(now)
+		w.interruptLost(now)
+		notify(w.changed)
+		w.mu.Unlock()
+	}
+}
+
+func (w *worker) interruptLost(now time.Time) {
+	for _, l := range w.active {
+		// A handler's own ack ends the lease, which is no loss.
+		if l.call != nil && l.isLost(now) && !l.jobs[l.next].staged && l.jobs[l.next].acking == 0 {
+			w.interrupt(l, ErrLeaseLost)
+		}
+	}
+}
+
+func (w *worker) renewDue(now time.Time) {
+	due := map[time.Duration][]*lease{}
+	for l := range w.leases {
+		switch {
+		case now.After(l.expiresAt):
+			w.forget(l)
+		// A batch that waits collects a lease with each pop. The gap between rounds lets those share their renewals.
+		case !l.renewing && now.After(l.renewAt) && now.Sub(w.renewedAt) > l.duration/12:
+			due[l.duration] = append(due[l.duration], l)
+			for _, d := range l.unverified {
+				w.acks.add(ack{job: d, failure: uncommitted, probe: new(probe)})
+			}
+			l.unverified = nil
+		}
+	}
+	for _, leases := range due {
+		w.renewedAt = now
+		for chunk := range slices.Chunk(leases, 1000) {
+			w.renew(chunk)
+		}
+	}
+}
+
+// renew starts one request for leases of the same duration.
+func (w *worker) renew(leases []*lease) {
+	sentAt, first := time.Now(), leases[0]
+	budget, ids := minBackoff, []string{}
+	for _, l := range leases {
+		l.renewing, budget, ids = true, max(budget, l.expiresAt.Sub(sentAt)), append(ids, l.id)
+	}
+	fields := map[string]any{"seconds": first.duration / time.Second}
+	if len(ids) > 1 {
+		fields["otherLeaseIds"] = ids[1:]
+	}
+	w.helpers.Go(func() {
+		var reply struct {
+			Success       *bool
+			Ended, Locked []string
+		}
+		body, _ := json.Marshal(fields) // Numbers and strings cannot fail.
+		err := w.transport.do(w.alive, request{
+			method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(first.id) + "/extend", body: body, purpose: forWork, budget: budget,
+			parse: func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Success != nil },
+		})
+		if err != nil {
+			// The request has been retried for as long as the leases allow, so they now expire.
+			w.report(err)
+			return
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		for _, l := range leases {
+			_, isHeld := w.leases[l]
+			switch l.renewing = false; {
+			case !isHeld:
+			// A broker of 0.7.0 ignores the other leases, and sends no lists.
+			case len(leases) > 1 && (reply.Ended == nil || slices.Contains(reply.Locked, l.id)):
+				w.renew([]*lease{l})
+			case slices.Contains(reply.Ended, l.id) || len(leases) == 1 && !*reply.Success:
+				w.forget(l)
+			default:
+				l.extend(sentAt)
+			}
+		}
+		w.interruptLost(time.Now())
+	})
+}
+
+// A suspect that must wait is handed back for this long, because a crash would also count against a job that is merely held.
+const suspectDelay = 2 * time.Second
+
+// A suspect is a job that may have crashed its process. A crash expires the leases of all workers in the process, so a harmless job
+// would reach MaxDeliveries together with the culprit. The broker separates the suspects of one queue, and this those of different ones.
+var suspects suspectGate
+
+type suspectGate struct {
+	mu      sync.Mutex
+	workers int
+	owner   *worker
+	leases  int
+}
+
+func (g *suspectGate) join(workers int) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.workers += workers
+}
+
+// admit reports whether the suspect of this lease may run.
+func (g *suspectGate) admit(w *worker, l *lease) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.leases > 0 && g.owner != w {
+		return false
+	}
+	g.owner, g.leases, l.isSuspect = w, g.leases+1, true
+	if g.workers > 1 {
+		// Other suspects need time to be handed back. It is random, or two that expired together could meet again and again.
+		l.startDelay = 100*time.Millisecond + rand.N(300*time.Millisecond)
+	}
+	return true
+}
+
+func (g *suspectGate) leave() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.leases--; g.leases == 0 {
+		g.owner = nil
+	}
+}

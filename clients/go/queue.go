@@ -1,0 +1,101 @@
+package regent
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/http"
+	"strings"
+	"time"
+)
+
+// A Queue pushes and works on messages whose payload is a T in JSON.
+type Queue[T any] struct {
+	client *Client
+	name   string
+}
+
+// NewQueue names a queue. The broker creates it at its first use.
+func NewQueue[T any](client *Client, name string) *Queue[T] { return &Queue[T]{client, name} }
+
+// QueueOptions are the options of [Queue.Declare]. A zero field keeps the queue's present value.
+type QueueOptions struct {
+	// Ordered is true for a new queue, which then runs the jobs of a partition one at a time. Pass new(false) for independent jobs.
+	Ordered *bool
+	// RetryLimit is how often a failed job runs again. A new queue has 3.
+	RetryLimit *int
+	// RetryDelay replaces the workers' own delays before a retry.
+	RetryDelay time.Duration
+	// DedupWindow is how long a repeated ID counts as a duplicate. A new queue has one hour.
+	DedupWindow time.Duration
+	// CompletedRetention deletes older messages once every group has finished them. A new queue keeps all messages.
+	CompletedRetention time.Duration
+	// Retention deletes older messages, even unfinished ones.
+	Retention time.Duration
+	// Other holds options by the broker's names, such as "maxStoredBytes": "10GB". A value may be a [time.Duration].
+	// The broker refuses a name that it does not know.
+	Other map[string]any
+}
+
+// Declare creates the queue, or changes the given options. It is safe to call at every start.
+func (q *Queue[T]) Declare(ctx context.Context, options *QueueOptions) error {
+	body, err := json.Marshal(map[string]any{
+		"queue": q.name, "mode": "merge", "labelsFromName": true, "strict": true, "options": orZero(options).byName(),
+	})
+	if err != nil {
+		return fmt.Errorf("regent: encoding the queue's options: %w", err)
+	}
+	var reply struct {
+		Configured bool
+		Warnings   []string
+	}
+	parse := func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Configured }
+	if err := q.client.transport.do(ctx, request{method: http.MethodPost, path: "/api/v1/configure", body: body, parse: parse}); err != nil {
+		return err
+	}
+	for _, warning := range reply.Warnings {
+		// A broker of 0.7.0 warns that it does not know this field.
+		if !strings.HasPrefix(warning, "strict ") {
+			q.client.transport.Logger.WarnContext(ctx, "regent: "+warning, "queue", q.name)
+		}
+	}
+	return nil
+}
+
+func (o QueueOptions) byName() map[string]any {
+	named := map[string]any{}
+	maps.Copy(named, o.Other)
+	if o.Ordered != nil {
+		named["ordered"] = *o.Ordered
+	}
+	if o.RetryLimit != nil {
+		named["retryLimit"] = *o.RetryLimit
+	}
+	for name, d := range map[string]time.Duration{
+		"retryDelay": o.RetryDelay, "dedupWindowSeconds": o.DedupWindow,
+		"completedRetentionSeconds": o.CompletedRetention, "retentionSeconds": o.Retention,
+	} {
+		if d != 0 {
+			named[name] = d
+		}
+	}
+	for name, value := range named {
+		if d, ok := value.(time.Duration); ok {
+			named[name] = fmt.Sprint(milliseconds(d), "ms")
+		}
+	}
+	// Only the broker can tell whether a period is new, and so turns retention on.
+	if named["retentionEnabled"] == nil && (named["retentionSeconds"] != nil || named["completedRetentionSeconds"] != nil) {
+		named["retentionEnabled"] = "auto"
+	}
+	return named
+}
+
+// milliseconds rounds up, so that a short duration does not become none.
+func milliseconds(d time.Duration) int64 {
+	if d%time.Millisecond > 0 {
+		return d.Milliseconds() + 1
+	}
+	return d.Milliseconds()
+}
