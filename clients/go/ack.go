@@ -56,7 +56,7 @@ func (q *ackQueue) add(a ack) {
 }
 
 func (q *ackQueue) hurry() {
-	if !q.urgent {
+	if !q.urgent && len(q.waiting) > 0 {
 		q.urgent = true
 		notify(q.added)
 	}

@@ -35,6 +35,8 @@ type call struct {
 // serve uses one slot for as long as lanes are ready. It takes mu.
 func (w *worker) serve(lanes []*lane) {
 	w.mu.Lock()
+	w.starting = false
+	w.dispatch()
 	defer func() {
 		// Lanes are left only if the handler has ended this goroutine.
 		for _, l := range lanes {

@@ -103,10 +103,15 @@ func newFailure(err error) *failure {
 	if err == nil {
 		return nil
 	}
+	f := new(failure)
+	f.classify(err)
+	if _, ok := errors.AsType[*RetryLaterError](err); ok && f.status == dead {
+		// The reason omits a postponement that does not happen.
+		err, _ = errors.AsType[*DeadLetterError](err)
+	}
 	// Unlike err.Error, Sprint survives a nil pointer.
 	text := fmt.Sprint(err)
-	f := &failure{text: strings.ToValidUTF8(strings.ReplaceAll(text[:min(len(text), maxErrorBytes)], "\x00", ""), "\uFFFD")}
-	f.classify(err)
+	f.text = strings.ToValidUTF8(strings.ReplaceAll(text[:min(len(text), maxErrorBytes)], "\x00", ""), "\uFFFD")
 	return f
 }
 

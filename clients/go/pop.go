@@ -52,7 +52,7 @@ type popped struct {
 	retryLimit                                  int // -1 from a broker that is too old
 	ordered, acksMayWait, truncated, conflation bool
 	hasMessages                                 bool // the field, even if it is empty
-	messages                                    []delivery
+	messages                                    []*delivery
 }
 
 // parsePopped reports whether data is a complete response. With onlyHead, it stops at the messages.
@@ -80,7 +80,7 @@ func parsePopped(data []byte, onlyHead bool) (p popped, ok bool) {
 				return p, true
 			}
 			for i := range s.elements() {
-				p.messages = append(p.messages, delivery{})
+				p.messages = append(p.messages, new(delivery))
 				p.messages[i].parse(&s)
 			}
 		}
@@ -254,13 +254,12 @@ func (w *worker) accept(leased *lease, response popped, usable bool) {
 	leased.ordered, w.unordered, w.truncated = response.ordered, !response.ordered, response.truncated
 	var lanes []*lane
 	byKey := make(map[laneKey]*lane, len(response.messages))
-	for i := range response.messages {
-		d := &response.messages[i]
+	for _, d := range response.messages {
 		key := laneKey{partition: d.partition}
 		if !response.ordered {
 			key.offset = d.offset
 		}
-		if d.lane = byKey[key]; d.lane == nil {
+		if d.lane = byKey[key]; d.lane == nil || !response.ordered {
 			d.lane = &lane{key: key, lease: leased, readyAt: now}
 			byKey[key], lanes = d.lane, append(lanes, d.lane)
 		}

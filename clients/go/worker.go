@@ -41,6 +41,7 @@ type worker struct {
 	mu         sync.Mutex
 	err        error // what has stopped the worker
 	freeSlots  int
+	starting   bool // a slot's goroutine has yet to run
 	ready      []*lane
 	readyJobs  int
 	active     map[laneKey]*lane // the ready and the running lanes
@@ -199,6 +200,8 @@ func (w *worker) demand() int {
 		return 0
 	case w.BatchSize > 0:
 		return max(w.BatchSize-w.readyJobs, 0)
+	case w.readyJobs > 0:
+		return 0
 	}
 	// An ordered pop may come from one partition, and then runs in one slot.
 	return min(max(w.freeSlots, min(perSlot, w.recentJobs)), maxPrefetch)
@@ -219,14 +222,14 @@ func (w *worker) enqueue(l *lane) {
 	}
 }
 
-// dispatch fills the free slots.
+// dispatch fills a free slot, which fills the next one when its goroutine runs.
+// Quick jobs therefore need few goroutines, each of which has to grow its stack.
 func (w *worker) dispatch() {
-	for w.freeSlots > 0 {
-		lanes := w.take()
-		if lanes == nil {
-			return
-		}
-		w.freeSlots--
+	if w.freeSlots == 0 || w.starting {
+		return
+	}
+	if lanes := w.take(); lanes != nil {
+		w.freeSlots, w.starting = w.freeSlots-1, true
 		go w.serve(lanes)
 	}
 }
