@@ -1,3 +1,7 @@
 module example.com/billing
 
-go 1.19
+go 1.26
+
+require regent.example/regent v0.0.0
+
+replace regent.example/regent => ../../clients/go

@@ -1,4 +1,4 @@
-"""Installs, lints and builds the Go and Java programs in examples/. Everything that is generated stays in the cache folder."""
+"""Installs, lints and builds the Java programs in examples/. Everything that is generated stays in the cache folder."""
 
 import dataclasses
 import os
@@ -7,7 +7,7 @@ import subprocess
 import environment
 
 EXAMPLES = environment.ROOT / "examples"
-# The examples keep to Debian's Go, JDK and Gson, so that their test needs no further registry.
+# The example keeps to Debian's JDK and Gson, so that its test needs no further registry.
 GSON = os.environ.get("GSON_JAR", "/usr/share/java/gson.jar")
 # These JVM options halve the CPU time of a short run.
 JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
@@ -29,17 +29,8 @@ def call(*command, **options) -> str:
 
 
 def install() -> None:
-    needs = ["go:golang-go", "javac:default-jdk-headless", f"{os.path.abspath(GSON)}:libgoogle-gson-java"]
+    needs = ["javac:default-jdk-headless", f"{os.path.abspath(GSON)}:libgoogle-gson-java"]
     subprocess.run([environment.ROOT / ".ci/install", *needs], check=True)
-
-
-def go() -> Programs:
-    source, home = EXAMPLES / "go", environment.home_of("go", [])
-    if difference := call("gofmt", "-d", source):
-        raise SystemExit(f"run gofmt -w {source}:\n{difference}")
-    call("go", "vet", "./...", cwd=source)
-    call("go", "build", "-buildvcs=false", "-o", home, "./...", cwd=source)
-    return Programs([home / "producer"], [home / "consumer"])
 
 
 def java() -> Programs:

@@ -82,7 +82,7 @@ class Selecting(unittest.TestCase):
 
     def test_only_the_packages_of_the_selected_steps_are_installed(self) -> None:
         script = next(step.script for step in select(["examples"]) if step.name == "packages")
-        self.assertIn("golang-go", script)
+        self.assertIn("default-jdk-headless", script)
         self.assertNotIn("awscli", script)
 
     def test_an_unknown_name_is_refused(self) -> None:

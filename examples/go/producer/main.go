@@ -7,39 +7,32 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"time"
 
-	"example.com/billing/regent"
+	"example.com/billing/orders"
+	"regent.example/regent"
 )
 
-type order struct {
-	ID          string  `json:"id"`
-	Customer    string  `json:"customer"`
-	Total       float64 `json:"total"`
-	WorkSeconds int     `json:"workSeconds,omitempty"`
-}
-
 func main() {
-	var orders []order
-	if err := json.NewDecoder(os.Stdin).Decode(&orders); err != nil {
+	var input []orders.Order
+	if err := json.NewDecoder(os.Stdin).Decode(&input); err != nil {
 		log.Fatalf("cannot read the orders: %v", err)
 	}
-	items := make([]regent.Item, len(orders))
-	for i, o := range orders {
-		if o.ID == "" || o.Customer == "" {
-			log.Fatal("every order needs an id and a customer")
-		}
-		// One partition per customer keeps each customer's orders in sequence.
-		items[i] = regent.Item{Queue: "orders", Partition: o.Customer, TransactionID: o.ID, Payload: o}
-	}
-
-	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
-	defer cancel()
-	statuses, err := regent.FromEnvironment().Push(ctx, items)
+	client, err := regent.NewClient(nil)
 	if err != nil {
 		log.Fatal(err)
 	}
-	for i, status := range statuses {
-		fmt.Println(orders[i].ID, status)
+	defer client.Close()
+
+	messages := make([]regent.Message[orders.Order], len(input))
+	for i, order := range input {
+		// One partition per customer keeps each customer's orders in sequence.
+		messages[i].Data, messages[i].Options = order, regent.PushOptions{ID: order.ID, Partition: order.Customer}
+	}
+	results, err := orders.Queue(client).PushMany(context.Background(), messages)
+	if err != nil {
+		log.Fatal(err)
+	}
+	for _, result := range results {
+		fmt.Println(result.ID, result.Status)
 	}
 }
