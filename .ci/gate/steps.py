@@ -8,6 +8,9 @@ from schedule import Step, with_needs
 BROKER = '"${CARGO_TARGET_DIR:-target}/debug/regent"'
 PSQL, AWS = "psql:postgresql-client", "/usr/bin/aws:awscli"
 JAVA = ("javac:default-jdk-headless", '"${GSON_JAR:-/usr/share/java/gson.jar}:libgoogle-gson-java"')
+# tests/clients/go_client.py installs Go itself, because Debian's is too old.
+GO_DRIVERS = ("/usr/share/gocode/src/github.com/jackc/pgx/v4:golang-github-jackc-pgx-v4-dev",
+              "/usr/share/gocode/src/github.com/lib/pq:golang-github-lib-pq-dev")
 CHROMIUM = '"${REGENT_CHROMIUM:-$(command -v chromium-browser || command -v google-chrome || echo chromium)}:chromium"'
 # Everything is installed in one step, because steps that run side by side cannot share apt. Debian puts haproxy in /usr/sbin.
 INSTALL = """
@@ -44,8 +47,8 @@ STEPS = [
         tests/workers/run --install""", niceness=0),
     with_node(check("other-clients", "Install the other clients", """
         tests/clients/run --install
-        tests/sqs/run --install""", "git", "curl", PSQL, AWS, niceness=0)),
-    with_node(check("lint", "rustfmt, ruff, mypy, tsc and ESLint", ".ci/lint --without-clippy", "git")),
+        tests/sqs/run --install""", "git", "curl", PSQL, AWS, *GO_DRIVERS, niceness=0)),
+    with_node(check("lint", "rustfmt, ruff, mypy, tsc, ESLint, gofmt and go vet", ".ci/lint --without-clippy", "git", *GO_DRIVERS)),
     check("scripts", "The unit tests of the gate and of the benchmark scripts, and the generated benchmark pages", """
         python3 -B -m unittest discover -b -s tests/gate
         python3 -B -m unittest discover -b -s load-tests
@@ -58,7 +61,8 @@ STEPS = [
          after=("rust-client", "other-clients", "lint", "scripts", "site", "functions", "scrape-intervals")),
     # Clippy locks the build folder, so it starts after the tests. It uses the CPU time that the suites leave while they wait.
     Step("clippy", "Clippy", ".ci/lint --only-clippy", needs=("compiler",), after=("build", "tests"), niceness=19),
-    with_node(suite("clients", "The TypeScript and Python clients", f"tests/clients/run --binary {BROKER}", "git", "openssl", load=100)),
+    with_node(suite("clients", "The TypeScript, Python and Go clients. It needs a current Go, or micromamba",
+                    f"tests/clients/run --binary {BROKER}", "git", "openssl", *GO_DRIVERS, load=100)),
     suite("django", "The Python client in Django. It needs Python 3.12 or newer, or micromamba", f"tests/django/run --binary {BROKER}",
           "git", PSQL, load=50),
     suite("conformance", "The published Rust client's own suites", "tests/conformance/run", "openssl", load=75),
@@ -68,7 +72,7 @@ STEPS = [
     suite("console", "The web console in a browser", "tests/console/run guarded", CHROMIUM, load=25),
     with_node(suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", load=25)),
     with_node(suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", PSQL, AWS, load=25)),
-    suite("examples", "The Go and Java examples", f"tests/examples/run --binary {BROKER}", "go:golang-go", *JAVA, load=25),
+    suite("examples", "The Java example", f"tests/examples/run --binary {BROKER}", *JAVA, load=25),
     suite("programs", "The documented programs", f"""
         tests/first-run/examples --binary {BROKER}
         tests/first-run/readme {BROKER}""", "make", "curl", "jq", PSQL, load=25),

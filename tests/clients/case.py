@@ -30,6 +30,9 @@ class Client:
     name: str
     driver: list
     sql_drivers: tuple
+    # The features that the client leaves out, and the names of the scenarios that it cannot run without them.
+    lacks: tuple = ()
+    skips: tuple = ()
 
 
 def jwt(role):

@@ -29,10 +29,11 @@ def program(case, command):
     case.stop(worker)
 
 
-def scenario(node, pythons):
+def scenario(node, pythons, go_example):
     def documented(case):
         """The examples and the programs in the manual run with each installed package"""
         example(case, *(["node", node / f"dist/{name}.js"] for name in ("producer", "consumer")))
+        example(case, *go_example)
         folder = shutil.copytree(packages.ROOT / "examples/python", case.folder / "example")
         for python in pythons:
             example(case, [python, folder / "producer.py"], [python, folder / "consumer.py"])
@@ -43,6 +44,14 @@ def scenario(node, pythons):
         # The build has checked their types. The manual runs them without a build.
         for source in node.glob("src/page*.ts"):
             program(case, ["node", source])
+
+    return documented
+
+
+def only_go(go_example):
+    def documented(case):
+        """The Go example runs"""
+        example(case, *go_example)
 
     return documented
 

@@ -196,15 +196,16 @@ def old_broker(case):
     queue, names = f"{case.queue}.jobs", ["a1", "a2", "b"]
     declare(case, {queue: {"ordered": case.ordered, "retryLimit": 0, "maxDeliveries": 1}})
     push_to(case, queue, dict.fromkeys(names, {}))
+    sources = [{"queue": queue}] if "namespaces" in case.client.lacks else [{"queue": queue}, {"namespace": case.queue}]
     # The responses of 0.6.0, and those of the releases before it.
     for missing in (["retryLimit", "priority"], ["retryLimit", "priority", "ordered", "queue", "offset", "attempt", "failures"]):
-        for source in ({"queue": queue}, {"namespace": case.queue}):
+        for source in sources:
             gateway = Gateway(case.site.first.port)
             gateway.faults["pop"].append(without(*missing))
             case.exits(case.worker(urls=[gateway.url], **source), 1)
-    expect("errors", ["needs Regent 0.7.0 or newer" in text for text in case.events("error", "message")], [True] * 4)
+    expect("errors", ["needs Regent 0.7.0 or newer" in text for text in case.events("error", "message")], [True] * 2 * len(sources))
     expect("started jobs", case.events("start"), [])
-    case.worker(namespace=case.queue)
+    case.worker(**sources[-1])
     case.wait_for("end", names)
 
 

@@ -57,10 +57,12 @@ def failures(case):
     case.push({slow: {"gate": case.gate}, **quick("ab", 20), **odd, "b15": {"act": "forward"}})
     case.worker()
     case.wait_for("end", ["a3", "a19", "b15", "b19"])
-    case.push({"c": {"act": "forward"}})
+    errors, runs = {"a9": "out of paper", "b4": "out of paper", "b12": "hopeless"}, {"a3": 2, "a9": 2, "b4": 3}
+    if "ackAndPush" not in case.client.lacks:
+        case.push({"c": {"act": "forward"}})
+        errors["c"], runs["c"] = "TransactionError", 2
     case.open_gate()
-    errors = {"a9": "out of paper", "b4": "out of paper", "b12": "hopeless", "c": "TransactionError"}
-    case.settle({"a3": 2, "a9": 2, "b4": 3, "c": 2}, dead=errors)
+    case.settle(runs, dead=errors)
     expect("wrong errors", [text for name, text in case.dead_letters().items() if errors[name] not in text], [])
     expect("forwarded", len(case.forwarded(1)), 1)
 

@@ -22,15 +22,16 @@ def grouped_errors(case: Case, **options: object) -> None:
     gateway = Gateway(case.site.first.port)
     case.declare(retryLimit=1, retryDelay=1)
     groups = {"later": [[0.01, [0.2]]], "dead": [[[0.01], "dead"]], "broken": [[0.01, ["error"]], ["dead", "error"]]}
-    groups["whole"] = [[1, "whole"]]
+    can_pause = "whole partitions" not in case.client.lacks
+    groups["whole"] = [[1, "whole" if can_pause else 600]]
     case.push({name: {"throws": throws} for name, throws in groups.items()})
     case.worker(urls=[gateway.url], **options)
     case.wait_for("end", ["later"])
     wait_until("the outcomes", lambda: len(case.dead_letters()) == 2 and "whole" in delays(gateway))
     expect("runs", {name: case.events("start").count(name) for name in groups}, {"later": 2, "dead": 1, "broken": 2, "whole": 1})
     expect("the reason", case.dead_letters()["dead"], "DeadLetter: hopeless")
-    expect("delays", delays(gateway), {"later": [200], "whole": [1000]})
-    expect("pauses", [pause.body for pause in gateway.seen("consumer-groups")], [{"delayMs": 600_000}])
+    expect("delays", delays(gateway), {"later": [200], "whole": [1000 if can_pause else 600_000]})
+    expect("pauses", [pause.body for pause in gateway.seen("consumer-groups")], [{"delayMs": 600_000}] if can_pause else [])
 
 
 def grouped_errors_in_batch(case: Case) -> None:

@@ -1,0 +1,169 @@
+// The driver does what a scenario asks with the Go client, and prints events as lines of JSON. driver.ts is its counterpart.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"sync"
+	"syscall"
+	"time"
+
+	"regent.example/regent"
+)
+
+var order struct {
+	Command, Queue, Token, Database, Path string
+	URLs                                  []string
+	Timeout, Lease, Shutdown, Wait        float64
+	Concurrency, Size                     int
+	Queues                                map[string]map[string]any
+	Items                                 []struct {
+		Data          json.RawMessage
+		ID, Partition string
+		Headers       map[string]string
+		Delay         float64
+		Wait          bool
+	}
+	// These are for the ledger.
+	Group, SQL, Until string
+	Devices           int
+}
+
+var client *regent.Client
+
+type fields = map[string]any
+
+func emit(event string, line fields) {
+	line["event"] = event
+	check(json.NewEncoder(os.Stdout).Encode(line))
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func seconds(n float64) time.Duration { return time.Duration(min(n, 9e9) * float64(time.Second)) }
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}
+
+// errorName returns the name that the other clients give to an error.
+func errorName(err error) string {
+	_, isPush := errors.AsType[*regent.PushError](err)
+	_, isStatus := errors.AsType[*regent.StatusError](err)
+	switch {
+	case errors.Is(err, regent.ErrUnavailable):
+		return "UnavailableError"
+	case errors.Is(err, regent.ErrUnauthorized):
+		return "AuthError"
+	case errors.Is(err, regent.ErrTooLarge):
+		return "TooLargeError"
+	case isPush:
+		return "PushError"
+	case isStatus:
+		return "RequestError"
+	}
+	return "Error"
+}
+
+var commands = map[string]func(context.Context) error{
+	"work": func(ctx context.Context) error { return work(ctx, order.Queue) }, "work_on_two": workOnTwo,
+	"push": push, "configure": configure, "declare": declare, "ledger_push": ledgerPush, "ledger_work": ledgerWork,
+}
+
+func main() {
+	check(json.NewDecoder(os.Stdin).Decode(&order))
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	var err error
+	token := func(context.Context) (string, error) { return order.Token, nil }
+	client, err = regent.NewClient(&regent.Config{URLs: order.URLs, TokenFunc: token, Timeout: seconds(order.Timeout)})
+	check(err)
+	command := commands[order.Command]
+	if command == nil {
+		log.Fatalf("the Go driver has no command %q; add it, or list the scenario in tests/clients/go_client.py", order.Command)
+	}
+	if err := errors.Join(command(ctx), client.Close()); err != nil {
+		emit("error", fields{"name": errorName(err), "message": err.Error()})
+		log.Fatal(err)
+	}
+}
+
+func work(ctx context.Context, name string) error {
+	queue := regent.NewQueue[task](client, name)
+	options := &regent.WorkOptions{
+		Group: "g", Concurrency: order.Concurrency, Lease: seconds(order.Lease), ShutdownTimeout: seconds(order.Shutdown),
+		BatchSize: order.Size, BatchWait: seconds(order.Wait),
+	}
+	if order.Size == 0 {
+		return queue.Work(ctx, handle, options)
+	}
+	return queue.WorkBatch(ctx, func(ctx context.Context, jobs []*regent.Job[task]) error {
+		for _, job := range jobs {
+			job.Fail(handle(ctx, job))
+		}
+		return nil
+	}, options)
+}
+
+func workOnTwo(ctx context.Context) error {
+	var other sync.WaitGroup
+	defer other.Wait()
+	other.Go(func() { check(work(ctx, order.Queue+".next")) })
+	return work(ctx, order.Queue)
+}
+
+func push(ctx context.Context) error {
+	queue := regent.NewQueue[json.RawMessage](client, order.Queue)
+	var pushes []*regent.Pending
+	for _, item := range order.Items {
+		options := regent.PushOptions{ID: item.ID, Partition: item.Partition, Headers: item.Headers, Delay: seconds(item.Delay), WaitForEarlier: item.Wait}
+		pending, err := queue.PushAsync(ctx, item.Data, &options)
+		if err != nil {
+			return err
+		}
+		pushes = append(pushes, pending)
+	}
+	for _, pending := range pushes {
+		if result, err := pending.Wait(ctx); err != nil {
+			emit("pushed", fields{"status": errorName(err)})
+		} else {
+			emit("pushed", fields{"status": result.Status})
+		}
+	}
+	return nil
+}
+
+func configure(ctx context.Context) error {
+	for name, options := range order.Queues {
+		if err := regent.NewQueue[task](client, name).Declare(ctx, &regent.QueueOptions{Other: options}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// The client has no methods for schedules, so these go through Request.
+func declare(ctx context.Context) error {
+	check(regent.NewQueue[task](client, order.Queue).Declare(ctx, &regent.QueueOptions{RetryDelay: 2 * time.Second}))
+	timer := fields{"op": "schedule", "queue": order.Queue, "timerKey": "yearly", "txn": "yearly", "payload": []byte("{}")}
+	timer["repeat"] = fields{"cron": "0 0 29 2 *"}
+	for range 2 {
+		check(client.Request(ctx, "POST", "/api/v1/timers", fields{"operations": []fields{timer}}, nil))
+	}
+	var body json.RawMessage
+	if err := client.Request(ctx, "GET", order.Path, nil, &body); err != nil {
+		return fmt.Errorf("reading the queue: %w", err)
+	}
+	emit("response", fields{"body": body})
+	return nil
+}
