@@ -77,8 +77,13 @@ func (s *scanner) elements() iter.Seq[int] {
 
 // value returns the JSON text of the next value.
 func (s *scanner) value() []byte {
-	s.peek()
+	first := s.peek()
 	start := s.pos
+	if first == '"' && !s.bad {
+		if s.skipString(); !s.bad {
+			return s.data[start:s.pos]
+		}
+	}
 	for depth := 0; s.pos < len(s.data) && !s.bad; {
 		switch c := s.data[s.pos]; {
 		case c == '"':

@@ -252,18 +252,20 @@ func (w *worker) accept(leased *lease, response popped, usable bool) {
 	now := time.Now()
 	leased.receivedAt, leased.retryLimit, leased.acksMayWait = now, response.retryLimit, response.acksMayWait
 	leased.ordered, w.unordered, w.truncated = response.ordered, !response.ordered, response.truncated
-	var lanes []*lane
+	lanes := make([]*lane, 0, len(response.messages))
 	byKey := make(map[laneKey]*lane, len(response.messages))
-	for _, d := range response.messages {
+	for i, d := range response.messages {
 		key := laneKey{partition: d.partition}
 		if !response.ordered {
 			key.offset = d.offset
 		}
 		if d.lane = byKey[key]; d.lane == nil || !response.ordered {
-			d.lane = &lane{key: key, lease: leased, readyAt: now}
+			// The capacity of one makes append copy, so that only a lane with several jobs needs memory for them.
+			d.lane = &lane{key: key, lease: leased, readyAt: now, jobs: response.messages[i : i+1 : i+1]}
 			byKey[key], lanes = d.lane, append(lanes, d.lane)
+		} else {
+			d.index, d.lane.jobs = len(d.lane.jobs), append(d.lane.jobs, d)
 		}
-		d.index, d.lane.jobs = len(d.lane.jobs), append(d.lane.jobs, d)
 		d.lane.end++
 	}
 	leased.users += len(lanes)

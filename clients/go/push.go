@@ -38,7 +38,7 @@ func (q *Queue[T]) PushMany(ctx context.Context, messages []Message[T]) ([]PushR
 	if err != nil || len(items) == 0 {
 		return nil, err
 	}
-	p := &Pending{items: items}
+	p := &Pending{items: items, results: make([]PushResult, len(items))}
 	if err := q.client.pusher.add(ctx, q.name, p); err != nil {
 		return nil, err
 	}
@@ -58,7 +58,8 @@ func (q *Queue[T]) start(ctx context.Context, data T, options *PushOptions, asyn
 	if err != nil {
 		return nil, err
 	}
-	p := &Pending{items: []item{it}, async: async}
+	p := &Pending{async: async}
+	p.items, p.results = append(p.oneItem[:0], it), p.oneResult[:]
 	if err := q.client.pusher.add(ctx, q.name, p); err != nil {
 		return nil, err
 	}
@@ -77,6 +78,10 @@ type Pending struct {
 	items []item
 	size  int
 	line  *line // nil once the push has been taken or withdrawn
+
+	// A single message needs no further allocation.
+	oneItem   [1]item
+	oneResult [1]PushResult
 }
 
 // Wait returns the outcome of the push. If ctx ends first, the push goes on, and Wait can be called again.

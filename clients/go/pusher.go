@@ -55,7 +55,7 @@ func newPusher(t *transport, maxBytes int) *pusher {
 }
 
 func (p *pusher) add(ctx context.Context, queue string, push *Pending) error {
-	push.done, push.results = make(chan struct{}), make([]PushResult, len(push.items))
+	push.done = make(chan struct{})
 	for i, it := range push.items {
 		push.results[i].ID = it.id
 		push.size += it.size() + len(queue)
@@ -111,7 +111,8 @@ func (p *pusher) await(ctx context.Context, push *Pending) ([]PushResult, error)
 	defer p.mu.Unlock()
 	if push.line != nil {
 		push.line.bytes -= push.size
-		push.line, push.items = nil, nil
+		push.line = nil
+		clear(push.items)
 	}
 	return push.unknown(), ctx.Err()
 }
@@ -229,7 +230,11 @@ func parsePushed(data []byte, pushes []*Pending) bool {
 		for key := range s.members() {
 			switch string(key) {
 			case "status":
-				status = PushStatus(s.text())
+				if text := s.value(); string(text) == `"queued"` {
+					status = Queued
+				} else {
+					status = PushStatus(unquote(text))
+				}
 			case "error":
 				reason = s.text()
 			}
@@ -258,7 +263,7 @@ func (p *pusher) finish(queue string, pushes []*Pending) (first error) {
 		if push.err != nil && push.async {
 			unwatched++
 		}
-		push.items = nil
+		clear(push.items)
 		close(push.done)
 	}
 	if unwatched > 0 {

@@ -17,7 +17,9 @@ type Queue[T any] struct {
 }
 
 // NewQueue names a queue. The broker creates it at its first use.
-func NewQueue[T any](client *Client, name string) *Queue[T] { return &Queue[T]{client, name} }
+func NewQueue[T any](client *Client, name string) *Queue[T] {
+	return &Queue[T]{client: client, name: name}
+}
 
 // QueueOptions are the options of [Queue.Declare]. A zero field keeps the queue's present value.
 type QueueOptions struct {

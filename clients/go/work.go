@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 )
@@ -95,8 +96,9 @@ func (q *Queue[T]) Work(ctx context.Context, handler func(context.Context, *Job[
 	if handler == nil {
 		return errNoHandler
 	}
+	flat := flatStructOf(reflect.TypeFor[T]())
 	return q.client.work(ctx, q.name, o, func(ctx context.Context, c *call) error {
-		job, err := decode[T](c, c.jobs[0])
+		job, err := q.decode(flat, c, c.jobs[0])
 		if err != nil {
 			return err
 		}
@@ -114,6 +116,7 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 	if handler == nil {
 		return errNoHandler
 	}
+	flat := flatStructOf(reflect.TypeFor[T]())
 	return q.client.work(ctx, q.name, o, func(ctx context.Context, c *call) error {
 		jobs := make([]*Job[T], 0, len(c.jobs))
 		var broken *lane
@@ -121,7 +124,7 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 			if d.lane == broken {
 				continue
 			}
-			if job, err := decode[T](c, d); err != nil {
+			if job, err := q.decode(flat, c, d); err != nil {
 				broken = d.lane
 				c.fail(d, newFailure(err))
 			} else {
@@ -138,12 +141,12 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 var errNoHandler = errors.New("regent: the handler is nil")
 
 // decode builds a new Job for each call, because a handler may change what it receives.
-func decode[T any](c *call, d *delivery) (*Job[T], error) {
+func (q *Queue[T]) decode(flat flatStruct, c *call, d *delivery) (*Job[T], error) {
 	job := &Job[T]{
-		Queue: c.worker.queue, Partition: d.partition, Attempt: d.attempt, Failures: d.failures, LastAttempt: d.isLastAttempt(),
+		Queue: q.name, Partition: d.partition, Attempt: d.attempt, Failures: d.failures, LastAttempt: d.isLastAttempt(),
 		DeadLettersBefore: d.deadLettersBefore, delivery: d, call: c,
 	}
-	err := errors.Join(json.Unmarshal(d.data, &job.Data), job.CreatedAt.UnmarshalJSON(d.createdAt))
+	err := errors.Join(unmarshal(flat, d.data, &job.Data), job.CreatedAt.UnmarshalJSON(d.createdAt))
 	if err == nil && d.headers != nil {
 		err = json.Unmarshal(d.headers, &job.Headers)
 		// A handler that passes the headers on must not make other jobs wait.
