@@ -38,6 +38,7 @@ type ackQueue struct {
 	unconfirmed int // these include the acks that are being sent
 	urgent      bool
 	added       chan struct{}
+	scratch     scratch // belongs to the goroutine that sends
 }
 
 func (q *ackQueue) add(a ack) {
@@ -119,7 +120,7 @@ func (w *worker) deliver(acks []ack) error {
 		open[i], acks[i].code, budget = &acks[i], "retryable", max(budget, acks[i].job.lane.lease.duration)
 	}
 	for began, attempt := time.Now(), 0; ; attempt++ {
-		body := appendText(make([]byte, 0, 64+200*len(open)), `{"consumerGroup":`, w.Group)
+		body := appendText(w.acks.scratch.body(64+200*len(open)), `{"consumerGroup":`, w.Group)
 		body = append(body, `,"acknowledgments":[`...)
 		for _, a := range open {
 			body = append(w.appendAck(body, a), ',')
@@ -127,7 +128,9 @@ func (w *worker) deliver(acks []ack) error {
 		body = append(body[:len(body)-1], "]}"...)
 		var again []*ack
 		parse := func(data []byte) (ok bool) { again, ok = parseAcked(data, open); return ok }
-		err := w.transport.do(w.alive, request{method: http.MethodPost, path: "/api/v1/ack/batch", body: body, purpose: forWork, budget: budget, parse: parse})
+		err := w.transport.do(w.alive, request{
+			method: http.MethodPost, path: "/api/v1/ack/batch", body: body, purpose: forWork, budget: budget, scratch: &w.acks.scratch, parse: parse,
+		})
 		if open = again; err != nil || len(open) == 0 {
 			return err
 		}
@@ -211,7 +214,8 @@ func (w *worker) logOutcomes(acks []ack) {
 	rejected, reason := 0, ""
 	for i := range acks {
 		a := &acks[i]
-		if f := a.failure; f != nil && f.status != retry && (a.probe == nil || a.code != "already_completed") {
+		isMoot := a.probe != nil && (a.code == "already_completed" || a.code != "" && a.failure == uncommitted)
+		if f := a.failure; f != nil && f.status != retry && !isMoot {
 			w.logFailure(a.job, f)
 		}
 		if a.isRejected() && a.probe == nil {

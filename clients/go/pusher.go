@@ -41,6 +41,7 @@ type line struct {
 	expected int           // further pushes at which the wait for company ends
 	gathered chan struct{} // ends that wait
 	room     *room         // set while callers wait for bytes to fall
+	scratch  scratch       // belongs to the line's goroutine
 }
 
 type room struct {
@@ -126,7 +127,7 @@ func (p *pusher) drain(l *line) {
 		p.mu.Unlock()
 		var outage error
 		if len(pushes) > 0 {
-			outage = p.send(l.queue, pushes, size)
+			outage = p.send(l, pushes, size)
 		}
 		p.mu.Lock()
 		l.bytes -= size
@@ -177,16 +178,18 @@ func (l *line) take(maxBytes int) (pushes []*Pending, size int) {
 }
 
 // send records the outcome of each push. It returns an error only in an outage.
-func (p *pusher) send(queue string, pushes []*Pending, size int) error {
-	body := append(make([]byte, 0, size+16), `{"items":[`...)
+func (p *pusher) send(l *line, pushes []*Pending, size int) error {
+	body := append(l.scratch.body(size+16), `{"items":[`...)
 	for _, push := range pushes {
 		for _, it := range push.items {
-			body = append(it.appendTo(body, queue), ',')
+			body = append(it.appendTo(body, l.queue), ',')
 		}
 	}
 	body = append(body[:len(body)-1], "]}"...)
 	parse := func(data []byte) bool { return parsePushed(data, pushes) }
-	err := p.transport.do(p.ctx, request{method: http.MethodPost, path: "/api/v1/push", body: body, purpose: forPush, parse: parse})
+	err := p.transport.do(p.ctx, request{
+		method: http.MethodPost, path: "/api/v1/push", body: body, purpose: forPush, scratch: &l.scratch, parse: parse,
+	})
 	if err == nil {
 		return nil
 	}
@@ -203,11 +206,11 @@ func (p *pusher) send(queue string, pushes []*Pending, size int) error {
 	}
 	// Nothing was stored. Halving finds the pushes that have caused the refusal, so that only those fail.
 	half := len(pushes) / 2
-	if err := p.send(queue, pushes[:half], size/2); err != nil {
+	if err := p.send(l, pushes[:half], size/2); err != nil {
 		fail(pushes[half:], err)
 		return err
 	}
-	return p.send(queue, pushes[half:], size/2)
+	return p.send(l, pushes[half:], size/2)
 }
 
 func fail(pushes []*Pending, err error) []*Pending {

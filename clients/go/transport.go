@@ -42,10 +42,21 @@ type request struct {
 	body         []byte
 	purpose      purpose
 	unrepeatable bool
+	scratch      *scratch               // set only if parse keeps no part of the response
 	budget       time.Duration          // how long to retry; by default Config.Timeout
 	silence      time.Duration          // how long an attempt waits for the next bytes; by default half of the budget
 	progress     func(received []byte)  // sees the body of a successful response grow
 	parse        func(body []byte) bool // reports whether a successful response is the broker's
+}
+
+// A scratch lets the consecutive requests of one goroutine reuse their memory, which spares the garbage collector.
+type scratch struct{ sent, received []byte }
+
+// body returns an empty buffer for a request.
+func (s *scratch) body(size int) []byte {
+	b := slices.Grow(s.sent[:0], size)
+	s.sent = nil
+	return b
 }
 
 // A transientError is worth another attempt.
@@ -130,6 +141,7 @@ func (t *transport) do(ctx context.Context, r request) error {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
+		r.scratch = nil // The abandoned connection may still read the request's body.
 		transient, ok := err.(*transientError)
 		if !t.awaitsToken(r, err) {
 			refusedAt = time.Time{}
@@ -217,7 +229,7 @@ func (t *transport) attempt(ctx context.Context, b broker, r request, silence ti
 	response, err := t.Transport.RoundTrip(req)
 	if err == nil {
 		defer response.Body.Close()
-		body = make([]byte, 0, min(max(response.ContentLength, 0), 4<<20)+bytes.MinRead)
+		body = slices.Grow(orZero(r.scratch).received[:0], int(min(max(response.ContentLength, 0), 4<<20))+bytes.MinRead)
 		for n := 0; err == nil; {
 			body = slices.Grow(body, 1)
 			n, err = response.Body.Read(body[len(body):cap(body)])
@@ -228,6 +240,9 @@ func (t *transport) attempt(ctx context.Context, b broker, r request, silence ti
 		}
 		if err == io.EOF {
 			if err = nil; response.StatusCode < 300 && r.parse(body) {
+				if r.scratch != nil {
+					*r.scratch = scratch{r.body, body}
+				}
 				return nil
 			}
 		}
