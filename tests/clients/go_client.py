@@ -15,6 +15,8 @@ from case import Client
 ROOT: Path = environment.ROOT
 MODULE = "regent.example/regent"
 NEEDED = (ROOT / "clients/go/go.mod").read_text().split()[-1]
+# With the race detector in every command, the standard library is compiled only once.
+SETTINGS = {"GOFLAGS": "-race -buildvcs=false", "CGO_ENABLED": "1", "CC": "cc", "GOTOOLCHAIN": "local", "GOPROXY": "off", "GOWORK": "off"}
 # No module proxy is needed, because Debian has the database drivers as source packages.
 DEBIAN_SOURCES = "/usr/share/gocode"
 DRIVERS = (
@@ -50,15 +52,15 @@ def toolchain() -> Path:
             raise SystemExit(f"The Go client needs Go {NEEDED} or newer. Put it on the PATH, or install micromamba.")
         shutil.rmtree(prefix, ignore_errors=True)
         # This variant brings no C compiler. The race detector uses that of the system.
-        packages.call("micromamba", "create", "--yes", "--prefix", prefix, "--override-channels", "-c", "conda-forge", f"go-nocgo>={NEEDED}")
+        channel = ("--override-channels", "--channel", "conda-forge")
+        packages.call("micromamba", "create", "--yes", "--prefix", prefix, *channel, f"go-nocgo>={NEEDED}")
     return prefix / "bin/go"
 
 
 def go(*arguments: object, cwd: Path, **variables: str) -> str:
-    """With the race detector in every command, the standard library is compiled only once."""
-    settings = {"GOFLAGS": "-race -buildvcs=false", "CGO_ENABLED": "1", "CC": "cc", "GOTOOLCHAIN": "local", "GOPROXY": "off", "GOWORK": "off"}
+    variables = os.environ | SETTINGS | variables
     command = [str(word) for word in (toolchain(), *arguments)]
-    ran = subprocess.run(command, cwd=cwd, env=os.environ | settings | variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    ran = subprocess.run(command, cwd=cwd, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     if ran.returncode:
         raise SystemExit(f"{' '.join(command)} failed in {cwd}:\n{ran.stdout}")
     return ran.stdout

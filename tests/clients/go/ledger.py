@@ -75,5 +75,6 @@ def ledger(case: Case) -> None:
         case.stop(worker)
     for (group, device), numbers in booked(case).items():
         once = numbers if "sql" in GROUPS[group] else list(dict.fromkeys(numbers))
-        expect(f"entries of {device} in {group}", once if case.ordered and device not in spooled else sorted(once), list(range(produced[device])))
+        keeps_order = case.ordered and device not in spooled
+        expect(f"entries of {device} in {group}", once if keeps_order else sorted(once), list(range(produced[device])))
     expect("dead letters", case.dead_letters(), {})

@@ -35,7 +35,8 @@ def outside_program(page: str, from_git: bool) -> Path:
     home = environment.home_of("go-module", [page])
     repository, module = home / "repository", home / "mail"
     # Git may reach only the local repository, and a stale copy in the module cache must not stand in for it.
-    settings = {f"url.file://{repository}.insteadOf": "https://git.example/regent", "protocol.allow": "never", "protocol.file.allow": "always"}
+    settings = {"protocol.allow": "never", "protocol.file.allow": "always"}
+    settings[f"url.file://{repository}.insteadOf"] = "https://git.example/regent"
     variables = {"GOPRIVATE": "git.example", "GOMODCACHE": str(home / "modules"), "GIT_CONFIG_COUNT": str(len(settings))}
     for number, (key, value) in enumerate(settings.items()):
         variables |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
