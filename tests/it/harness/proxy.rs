@@ -26,8 +26,8 @@ const COUNTED: [&[u8]; 12] = [
     b"INSERT INTO queen.log_partitions",
     b"INSERT INTO queen.log_segments",
     b"INSERT INTO queen.log_consumers",
-    b"p.last_offset > c.batch_end",
-    b"address IS NOT NULL AS locked",
+    b"u.last_offset > c.batch_end",
+    b"queen.plan_claim",
     b"queen.take_messages",
     b"<= u.bytes_max",
 ];
