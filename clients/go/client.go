@@ -35,6 +35,7 @@ type Config struct {
 	// Header is added to each request, for example with x-queen-tenant.
 	Header http.Header
 	// Timeout limits how long a call retries its request. The default is 30 seconds.
+	// An attempt gets half of it, and a broker without its database needs a few seconds before it buffers a push.
 	Timeout time.Duration
 	// MaxWaitingBytes bounds the unconfirmed messages of each queue. Further pushes block. The default is 16 MiB.
 	MaxWaitingBytes int

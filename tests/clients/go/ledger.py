@@ -45,7 +45,7 @@ def ledger(case: Case) -> None:
         return case.drive("ledger_work", group=group, concurrency=3, lease=4, urls=urls[::-1] if index else urls, **GROUPS[group])
 
     workers = {(group, index): start(group, index) for group in GROUPS for index in (0, 1)}
-    producer = case.drive("ledger_push", devices=DEVICES, until=case.gate, urls=urls, timeout=2)
+    producer = case.drive("ledger_push", devices=DEVICES, until=case.gate, urls=urls)
     await_progress(case)
     for group in GROUPS:
         expect("the exit code before the kill", workers[group, 0].poll(), None)
