@@ -195,7 +195,6 @@ impl Broker {
         });
     }
 
-    /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.
     fn keep_statistics(&self, supervisor: &Supervisor) {
         let statistics = self.inspection.statistics();
         let handles = (statistics.clone(), supervisor.clone());
@@ -231,6 +230,7 @@ impl Broker {
         );
     }
 
+    /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.
     async fn sweep(&self) -> BrokerResult<()> {
         const ROWS_MAX: i64 = 1000;
         self.ready.groups.trim_idle();
