@@ -143,6 +143,13 @@ impl Supervisor {
         self.stopping.run_until_cancelled(result).await?.ok()
     }
 
+    /// Like [`Supervisor::run_now`], but does not wait for the pass.
+    pub fn wake(&self, name: &str) {
+        if let Some(requests) = self.periodic.lock().get(name) {
+            requests.arrived.notify_one();
+        }
+    }
+
     async fn keep_running(&self, name: &'static str, mut start: StartTask) {
         let mut backoff = RESTART_BACKOFF_MIN;
         loop {

@@ -228,6 +228,8 @@ impl Broker {
             &handles,
             |(activity, store, interval)| async move { activity.watched().refresh(&store, interval).await },
         );
+        // Otherwise a restarted broker would export no lag for its first interval.
+        supervisor.wake("watched_queues");
     }
 
     /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.

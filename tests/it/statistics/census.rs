@@ -223,8 +223,9 @@ async fn the_last_result_outlives_a_restart_but_not_its_group_or_queue() {
                    UPDATE queen.censuses SET counted_at = counted_at - interval '1 hour', due_at = due_at - interval '1 hour'";
     db.execute(earlier).await;
     let broker = Broker::tuned(&db.url, without_statistics).await;
-    broker.run_now("watched_queues").await;
     let labels = r#"queue="q",group="g""#;
+    // The interval is an hour, so only the pass at startup can load the result.
+    eventually(PATIENCE, async || gauge(&broker, "lag_messages", labels).await.is_some()).await;
     assert_eq!(gauge(&broker, "lag_messages", labels).await, Some(1.0));
     assert!(gauge(&broker, "census_age_seconds", labels).await >= Some(3_600.0));
 
