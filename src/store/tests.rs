@@ -113,7 +113,7 @@ fn each_variant_of_the_append_has_its_own_parts() {
         (Append::Register, 23, [true, true, false]),
         (Append::Shared, 18, [false, false, true]),
         (Append::SharedHandOver, 23, [true, false, true]),
-        (Append::Staged, 18, [false, false, false]),
+        (Append::Staged, 19, [false, false, false]),
     ] {
         for lists in [false, expected[0]] {
             let sql = append.sql(lists);

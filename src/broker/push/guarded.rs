@@ -109,29 +109,41 @@ pub(super) async fn flush(
     Ok(Attempt::Sent(GuardedFlush { stored, flushed, has_read, pops_served: handed.pops }))
 }
 
-/// Tries to store `batches` with one statement if they are a single job of pushes from SQL, whose partition is cached.
-/// That is the usual case at light load. Larger flushes share the round trips of their transaction.
+/// Tries to store `batches` with one statement if each is a single job of pushes from SQL, whose partition is cached.
+/// Returns those that were stored, and leaves the rest in `batches`.
 pub(super) async fn flush_staged(
     store: &Store,
     mut append: GuardedAppend<'_>,
-    batches: &mut [PartitionBatch],
-) -> StoreResult<Option<Flushed>> {
-    let [PartitionBatch { key, jobs }] = &*batches else { return Ok(None) };
-    let [job @ PushJob { origin: Origin::Staged(rows), .. }] = jobs.as_slice() else { return Ok(None) };
-    let part = part_of(0, job);
-    let Some(partition) = append.include_staged(key, part, rows) else { return Ok(None) };
-    let outcomes: Vec<Vec<JobOutcome>> = vec![vec![Ok(add_all(partition, &part))]];
-    long_work::on_bytes(job.packed.body.len(), || append.seal());
-    match append.commit(store, &[]).await {
-        Ok(committed) if committed.shifts == [Some(0)] => Ok(Some(Flushed { outcomes, landed: committed.appended })),
-        Ok(_) => Ok(None),
-        Err(error) => {
-            if matches!(error, StoreError::OutcomeUnknown { .. }) {
-                note_lost_commit(batches, &outcomes);
-            }
-            Err(error)
+    batches: &mut Vec<PartitionBatch>,
+) -> StoreResult<Option<(Vec<PartitionBatch>, Flushed)>> {
+    let bytes = batches.iter().flat_map(|batch| &batch.jobs).map(|job| job.packed.body.len()).sum();
+    // Beside other writers, one of several guards would usually fail, and a transaction would follow anyway.
+    if bytes > BYTES_MAX || batches.len() > 1 && append.is_shared() {
+        return Ok(None);
+    }
+    let mut outcomes: Vec<Vec<JobOutcome>> = Vec::with_capacity(batches.len());
+    for PartitionBatch { key, jobs } in &*batches {
+        let [job @ PushJob { origin: Origin::Staged(rows), .. }] = jobs.as_slice() else { return Ok(None) };
+        let part = part_of(0, job);
+        let Some(partition) = append.include_staged(key, part, rows) else { return Ok(None) };
+        outcomes.push(vec![Ok(add_all(partition, &part))]);
+    }
+    long_work::on_bytes(bytes, || append.seal());
+    let committed = append.commit(store, &[]).await.inspect_err(|error| {
+        if matches!(error, StoreError::OutcomeUnknown { .. }) {
+            note_lost_commit(batches, &outcomes);
+        }
+    })?;
+    let (mut stored, mut flushed) = (Vec::new(), Flushed { outcomes: Vec::new(), landed: committed.appended });
+    for ((batch, outcomes), shift) in std::mem::take(batches).into_iter().zip(outcomes).zip(committed.shifts) {
+        if shift.is_some() {
+            stored.push(batch);
+            flushed.outcomes.push(outcomes);
+        } else {
+            batches.push(batch);
         }
     }
+    Ok((!stored.is_empty()).then_some((stored, flushed)))
 }
 
 /// Adds the partitions for which the caches suffice to the statement. Returns each one's index in the statement.

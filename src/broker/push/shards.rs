@@ -316,9 +316,10 @@ impl Shard {
         }
         if let Some(tails) = memory.tails.as_mut().filter(|_| opening != AppendTxOptions::PUSH) {
             let started = Instant::now();
-            let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails, false);
-            if let Some(flushed) = Box::pin(guarded::flush_staged(&self.store, append, partitions)).await? {
-                self.committed(std::mem::take(partitions), flushed, started);
+            let append =
+                GuardedAppend::new(&self.writing, &mut memory.hashes, tails, self.announcer.ready().has_peers());
+            if let Some((stored, flushed)) = Box::pin(guarded::flush_staged(&self.store, append, partitions)).await? {
+                self.committed(stored, flushed, started);
             }
         }
         if !partitions.is_empty() {

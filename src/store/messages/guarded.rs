@@ -99,7 +99,7 @@ pub(in crate::store) enum Append {
     Shared,
     /// Like `Shared`, but also leases the new messages to waiting pops.
     SharedHandOver,
-    /// Like `Plain`, for one segment of messages that were pushed from SQL.
+    /// Like `Plain`, for messages that were pushed from SQL.
     Staged,
 }
 
@@ -136,7 +136,7 @@ impl Store {
     /// its clock is before `not_before`.
     ///
     /// `first_ids` selects the shared append, which needs the id of each segment's first message, and cannot create
-    /// partitions. The `staged` rows are deleted with the append, which must then have one segment and no lease.
+    /// partitions. The sorted `staged` rows are deleted if their partition is written, and exclude leases.
     pub async fn append_guarded(
         &self,
         rows: &[GuardedSegment<'_>],
@@ -144,7 +144,7 @@ impl Store {
         generation: u64,
         not_before: DateTime<Utc>,
         first_ids: Option<Vec<Uuid>>,
-        staged: &[StagedKey],
+        staged: &[(StagedKey, PartitionId)],
     ) -> StoreResult<GuardedCommit> {
         // The timing labels "begin of push" and "commit of push" are kept because dashboards use them, although this
         // path sends no `BEGIN` or `COMMIT`.
@@ -197,11 +197,12 @@ impl Store {
                 .array(each().map(|lease| Some(lease?.last.0)))
                 .array(each().map(|lease| Some(lease?.seconds as f64)));
         }
-        if let Some(oldest) = staged.iter().map(|key| key.writer).min() {
+        if let Some((oldest, _)) = staged.first() {
             parameters
-                .array(staged.iter().map(|key| key.id))
-                .array(staged.iter().map(|key| key.writer.to_string()))
-                .value(oldest.to_string());
+                .array(staged.iter().map(|(key, _)| key.id))
+                .array(staged.iter().map(|(key, _)| key.writer.to_string()))
+                .value(oldest.writer.to_string())
+                .array(staged.iter().map(|(_, partition)| partition.0));
         } else if let Some(first_ids) = &first_ids {
             parameters
                 .array(first_ids.iter().copied())

@@ -1,4 +1,4 @@
-//! At light load, one guarded statement stores the messages from `queen.push` and deletes their staged rows.
+//! In cached partitions, one guarded statement stores the messages from `queen.push` and deletes their staged rows.
 
 use sqlx::Executor;
 
@@ -50,4 +50,32 @@ async fn a_message_that_is_erased_during_the_statement_is_not_stored() {
     push(&db.pool, "q", "p", "last").await;
     eventually(PATIENCE, async || db.row_counts().await["staged_messages"] == 0).await;
     assert_eq!(broker.pop(&Pop::partition("q", "p").group("g").all().batch(10)).await.ids(), ["first", "last"]);
+}
+
+/// The runtime has one worker thread, so that the partitions of one transaction share their flushes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn several_known_partitions_are_not_locked_and_a_failed_guard_keeps_only_its_own_rows() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    let push_to_all = async |last_offset: i64| {
+        broker.db.execute("SELECT queen.push('q' || n % 2, 'p' || n, '1') FROM generate_series(1, 40) n").await;
+        eventually(PATIENCE, async || broker.db.row_counts().await["staged_messages"] == 0).await;
+        let sql = "SELECT count(*) FROM queen.log_partitions WHERE last_offset = $1";
+        let partitions: i64 = sqlx::query_scalar(sql).bind(last_offset).fetch_one(&broker.db.pool).await.unwrap();
+        assert_eq!(partitions, 40);
+    };
+    push_to_all(0).await;
+    let locks = proxy.partition_locks();
+    push_to_all(1).await;
+    assert_eq!(proxy.partition_locks(), locks);
+
+    let outdate = "UPDATE queen.log_partitions SET last_write_at = last_write_at - interval '1 us' WHERE id % 3 = 0";
+    broker.db.execute(outdate).await;
+    push_to_all(2).await;
+    assert!(proxy.partition_locks() > locks);
+
+    for (last_offset, cut) in [(3, Cut::Before), (4, Cut::After)] {
+        proxy.arm(cut, GUARDED_PUSH);
+        push_to_all(last_offset).await;
+        assert!(!proxy.is_armed());
+    }
 }

@@ -44,8 +44,8 @@ pub struct GuardedAppend<'a> {
     partitions: Vec<Option<Partition>>,
     /// The compressed segments of each partition, filled in by `seal`.
     segments: Vec<NewSegments>,
-    /// The rows of `queen.staged_messages` that the statement deletes.
-    staged: Vec<StagedKey>,
+    /// The rows of `queen.staged_messages` that the statement deletes if it writes their partition.
+    staged: Vec<(StagedKey, PartitionId)>,
 }
 
 /// The result of [`GuardedAppend::commit`].
@@ -181,13 +181,15 @@ impl<'a> GuardedAppend<'a> {
         Some(self.partitions.len() - 1)
     }
 
-    /// Makes the statement store only these messages from `queen.push`, and delete their `rows`. Returns the partition to
+    /// Makes the statement store only messages from `queen.push`, and delete their `rows`. Returns the partition to
     /// add them to, or `None` if they need a transaction. Their ids must ascend, so that they form one segment.
     pub fn include_staged(&mut self, key: &PartitionKey, part: Part<'_>, rows: &[StagedKey]) -> Option<&mut Partition> {
         let fits = part.packed.body.len() < SEGMENT_BYTES_MAX && part.packed.len() < SEGMENT_MESSAGES_MAX;
         let expected = self.cached(key).filter(|row| fits && row.is_listed)?;
+        let id = expected.id;
         let nth = self.include(expected, &[part])?;
-        (self.is_shared, self.staged) = (false, rows.to_vec());
+        self.is_shared = false;
+        self.staged.extend(rows.iter().map(|row| (*row, id)));
         self.partition_mut(nth)
     }
 
@@ -216,7 +218,8 @@ impl<'a> GuardedAppend<'a> {
     /// if it first checks whether the messages were stored. If the retry stores them, it changes the partition's last
     /// offset, and the original statement then stores nothing. A shared append recognizes the retry by its hashes instead,
     /// so the retry must keep the message ids.
-    pub async fn commit(self, store: &Store, leases: &[NewLease]) -> StoreResult<GuardedOutcome> {
+    pub async fn commit(mut self, store: &Store, leases: &[NewLease]) -> StoreResult<GuardedOutcome> {
+        self.staged.sort_unstable();
         let mut rows: Vec<GuardedSegment<'_>> = self.sealed().collect();
         rows.sort_unstable_by_key(|row| row.segment.partition);
         let generation = self.memory.generation();

@@ -8,7 +8,7 @@
 --                 The guard of a new partition is that its name is still free.
 --   `shared`      Stores a segment later than expected if other writers have appended (`shared.rs`). It also accepts
 --                 partitions that retention has emptied.
---   `staged`      Stores one segment of messages from `queen.push`, and deletes their staged rows. It excludes the others.
+--   `staged`      Stores messages from `queen.push`, and deletes their staged rows. It excludes the others.
 --
 --   Per segment, sorted by partition id:
 --     $1 partition_ids bigint[]   $2 partition_ctids text[] (hints, may be NULL)
@@ -36,6 +36,7 @@
 --
 -- If `staged`:
 --   $16 staged_ids bigint[]       $17 writers text[]           $18 oldest_writer text
+--   $19 staged_partition_ids bigint[]
 WITH guarded AS (
 \if :shared
   SELECT s.*, ($1::bigint[])[nth] AS partition_id, ($3::bigint[])[nth] + shift AS base
@@ -83,7 +84,7 @@ WITH guarded AS (
     AND p.last_offset >= greatest(p.log_start, p.txns_start)
   \endif
   \if :staged
-    AND (SELECT queen.skips_no_staged(($13::int[])[1], $18::text::xid8))
+    AND (SELECT bool_and(queen.skips_no_staged(queue, $18::text::xid8)) FROM unnest($13::int[]) queue)
   \endif
     -- The clock was not set back, which would bring older messages into the deduplication window.
     AND statement_timestamp() >= $12
@@ -198,7 +199,9 @@ FROM guarded
 SELECT id, address::text, statement_timestamp() AS clock, NULL::int AS attempt FROM guarded
 \endif
 \if :staged
-WHERE queen.delete_staged($16::bigint[], $17::text[])
+WHERE (SELECT queen.delete_staged(array_agg(s.id), array_agg(s.writer))
+  FROM (SELECT unnest($16::bigint[]), unnest($17::text[]), unnest($19::bigint[])) AS s (id, writer, partition_id)
+  WHERE (s.partition_id IN (SELECT id FROM guarded)) IS TRUE)
 \endif
 \if :registers
 UNION ALL
