@@ -60,6 +60,73 @@ CREATE TABLE queen.group_stats (
 
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
+-- src/store/cursors/claims/functions/claim.sql
+CREATE OR REPLACE FUNCTION queen.plan_redelivery(reader int, candidate record, messages_left bigint, conflating boolean, deliveries_max int,
+    INOUT last bigint, OUT attempt int, OUT retries int, OUT expired_ends bigint[], OUT expiries int, OUT is_near_limit boolean,
+    OUT is_suspect boolean, OUT is_exhausted boolean)
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    first constant bigint := candidate.first;
+    expired_end bigint;
+    counted_from bigint;
+    lease_end bigint;
+    failures record;
+    is_marked boolean;
+BEGIN
+    retries := candidate.batch_retry_count;
+
+    -- expired_ends holds the last offset of each expired lease, and keeps those that included the next message. With conflation only a
+    -- lease's last message is delivered, so it keeps those that equal the latest one. Without a limit a lease can expire for ever, so the
+    -- list is cut. An autoAck pop that left its lease behind has delivered nothing.
+    expired_end := CASE WHEN candidate.worker_id IS NOT NULL AND NOT queen.is_auto_ack_lease(candidate.worker_id) THEN candidate.batch_end END;
+    counted_from := greatest(first, CASE WHEN conflating THEN coalesce(expired_end, candidate.expired_ends[cardinality(candidate.expired_ends)]) END);
+    FOREACH lease_end IN ARRAY CASE WHEN deliveries_max > 0 THEN candidate.expired_ends ELSE candidate.expired_ends[:15] END || expired_end LOOP
+        IF lease_end >= counted_from THEN
+            expired_ends := expired_ends || lease_end;
+        END IF;
+    END LOOP;
+    expiries := coalesce(cardinality(expired_ends), 0);
+
+    IF candidate.expired_ends IS NOT NULL OR retries > 0 AND queen.is_paced_lease(candidate.lease) THEN
+        failures := queen.later_failures(first, coalesce(queen.error_offset(candidate.last_error), -1), coalesce(candidate.expired_ends, '{}'),
+                                         candidate.lease, retries);
+        retries := failures.retries;
+        is_marked := failures.is_marked;
+        expired_ends := expired_ends || failures.marks;
+        last := least(last, failures.ends_before - 1);
+    END IF;
+    -- After a partial ack, the next message has been in the leases that expired, and in the last one if a nack ended it.
+    attempt := greatest(expiries + 1, CASE
+        WHEN candidate.attempt_start = first THEN candidate.attempts + 1 - queen.is_auto_ack_lease(candidate.worker_id)::int
+        WHEN is_marked OR candidate.attempt_end >= first AND candidate.worker_id IS NULL THEN expiries + 2 END);
+
+    is_near_limit := deliveries_max > 0 AND expiries >= greatest(deliveries_max - 2, 1);
+    is_suspect := is_near_limit;
+    IF (expiries > 0 OR candidate.attempt_end >= first OR is_marked) AND NOT conflating AND queen.is_paced_lease(candidate.lease) THEN
+        is_suspect := is_near_limit OR expiries + retries >= 2 OR queen.is_last_retry(reader, retries);
+        -- The batch shrinks after an expiry, by the same factor as in broker/autopilot/batch_size.rs.
+        last := least(last, CASE WHEN expiries > 0 THEN first + (messages_left - 1) / 4 END);
+    END IF;
+    IF is_suspect THEN
+        -- A consumer that uses autoAck cannot let a lease expire, so it has no suspects.
+        is_suspect := NOT queen.is_auto_ack_lease(candidate.lease)
+            AND (conflating OR queen.hidden_offsets(candidate.partition, reader, first, first) = '{}');
+        last := CASE WHEN is_suspect THEN first ELSE last END;
+    END IF;
+
+    -- A message is dead-lettered only after a lease that held nothing else. A lease's list is purged at most an hour after the lease
+    -- ends, and one more expiry is then required.
+    IF deliveries_max BETWEEN 1 AND expiries AND expired_end = counted_from AND (conflating OR candidate.attempt_start = candidate.batch_end) THEN
+        is_exhausted := NOT queen.is_listed_lease(candidate.worker_id) OR coalesce(
+            (SELECT partition_ids = ARRAY[candidate.partition] FROM queen.leases WHERE id = candidate.worker_id), expiries > deliveries_max);
+    END IF;
+    -- The count belongs to the first message of the previous delivery, or to the one after the cursor. Retention may have deleted it.
+    IF first > greatest(candidate.committed + 1, candidate.attempt_start) THEN
+        retries := 0;
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.plan_redelivery TO PUBLIC;
+
 -- src/store/messages/functions/scan_marks.sql
 CREATE OR REPLACE FUNCTION queen.delete_scan_mark() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
