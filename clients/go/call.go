@@ -6,9 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"log/slog"
+	"math/rand/v2"
 	"runtime/debug"
 	"slices"
+	"sync"
 	"time"
 )
 
@@ -53,10 +54,9 @@ func (w *worker) serve(lanes []*lane) {
 		w.mu.Unlock()
 	}()
 	for ; lanes != nil; lanes = w.take() {
-		for _, l := range lanes {
-			if delay := l.lease.startDelay; delay > 0 {
-				w.unlocked(func() { sleep(w.stopping, delay) })
-			}
+		if slices.ContainsFunc(lanes, func(l *lane) bool { return l.lease.isSuspect }) {
+			// Other suspects need time to be handed back. It is random, or two that expired together could meet again and again.
+			w.unlocked(func() { sleep(w.stopping, 100*time.Millisecond+rand.N(300*time.Millisecond)) })
 		}
 		for jobs := w.nextJobs(lanes); len(jobs) > 0; jobs = w.nextJobs(lanes) {
 			w.process(jobs, false)
@@ -78,7 +78,7 @@ func (w *worker) nextJobs(lanes []*lane) (jobs []*delivery) {
 		end := l.next + 1
 		if w.BatchSize > 0 && !(l.next == 0 && l.isRetry()) {
 			// A job that waits for earlier ones must not share their batch.
-			for end < l.end && !l.jobs[end].isFollowUp {
+			for end < l.end && l.jobs[end].DeadLettersBefore == nil {
 				end++
 			}
 		}
@@ -126,7 +126,7 @@ func (w *worker) process(jobs []*delivery, isHalf bool) {
 		}
 	}
 	// A queue without retries wants no job to run twice.
-	mayHalve := f != nil && f.status != retry && !c.interrupted && w.BatchSize > 0 && !w.NoHalving && first.lane.lease.retryLimit > 0
+	mayHalve := f != nil && f.status != retry && !c.interrupted && w.BatchSize > 0 && first.lane.lease.retryLimit > 0
 	if mayHalve && runnable > 1 {
 		if !slices.ContainsFunc(jobs, func(d *delivery) bool { return d.staged }) {
 			w.halve(jobs, f, isHalf)
@@ -138,8 +138,8 @@ func (w *worker) process(jobs []*delivery, isHalf bool) {
 	w.settle(c, f)
 	if f == nil && !c.interrupted {
 		w.backoff = minBatchBackoff
-	} else if mayHalve && runnable == 1 && f.status == failed && first.failures == 0 {
-		pause := min(w.backoff, w.RetryDelays[0])
+	} else if mayHalve && runnable == 1 && f.status == failed && first.Failures == 0 {
+		pause := w.backoff
 		w.backoff = min(2*w.backoff, maxBatchBackoff)
 		w.unlocked(func() { sleep(w.stopping, pause) })
 	}
@@ -176,7 +176,7 @@ func (w *worker) invoke(c *call) (f *failure) {
 		f = newFailure(w.handle(ctx, c))
 	})
 	for _, d := range c.jobs {
-		d.lane.call, d.staged = nil, d.staged || d.acking > 0
+		d.lane.call = nil
 		// A handler cannot complete a job by ignoring the error of its ack.
 		if f == nil && d.ackErr != nil && !d.staged {
 			d.fail(d.ackErr)
@@ -190,7 +190,7 @@ func (w *worker) interrupt(l *lane, cause error) {
 	if c := l.call; c != nil && !c.interrupted {
 		c.interrupted = true
 		c.cancel(cause)
-		w.log.Warn("regent: interrupted a handler", "job", unquote(l.jobs[l.next].id), "cause", cause)
+		w.log.Warn("regent: interrupted a handler", "job", l.jobs[l.next].ID, "cause", cause)
 	}
 }
 
@@ -219,7 +219,8 @@ func (w *worker) settle(c *call, f *failure) {
 // verify finds out whether the handler's own acks have committed, which only the broker knows. If one has not,
 // the ack of the next job would complete that job too. It moves each lane past its committed jobs, or releases it.
 func (w *worker) verify(c *call, f *failure) {
-	var probes map[*lane]*probe
+	var probed [][]*delivery
+	var probes *sync.WaitGroup
 	for l, part := range byLane(c.jobs) {
 		if l.released || !part[0].staged {
 			continue
@@ -233,28 +234,27 @@ func (w *worker) verify(c *call, f *failure) {
 			w.release(l)
 			continue
 		}
-		if probes == nil {
-			probes = map[*lane]*probe{}
+		if probed = append(probed, part); probes == nil {
+			probes = new(sync.WaitGroup)
 		}
-		probes[l] = &probe{through: last.index + 1}
 		for _, d := range part {
 			own := cmp.Or(d.ackErr, uncommitted)
 			if d.index == l.end {
 				own = l.failure
 			}
-			w.acks.add(ack{job: d, failure: cmp.Or(f, own), probe: probes[l]})
+			w.addAck(d, newNack(d, cmp.Or(f, own), probes))
 		}
 	}
-	for _, p := range probes {
-		w.unlocked(p.pending.Wait)
+	if probes != nil {
+		w.unlocked(probes.Wait)
 	}
-	for l, p := range probes {
-		switch {
+	for _, part := range probed {
+		switch l := part[0].lane; {
 		case l.released:
-		case p.unfinished:
+		case slices.ContainsFunc(part, func(d *delivery) bool { return !d.committed }):
 			w.release(l)
 		default:
-			if l.next = p.through; l.end < l.next {
+			if l.next = part[len(part)-1].index + 1; l.end < l.next {
 				// Fail came too late for its job. The handler has skipped the later ones.
 				l.end, l.failure = l.next, handedBack
 			}
@@ -271,7 +271,7 @@ func (w *worker) advance(l *lane, index int) {
 		return
 	}
 	for ; l.next < min(index, l.end); l.next++ {
-		w.acks.add(ack{job: l.jobs[l.next]})
+		w.addAck(l.jobs[l.next], nil)
 	}
 	if l.next == len(l.jobs) {
 		w.release(l)
@@ -282,7 +282,7 @@ func (w *worker) advance(l *lane, index int) {
 
 // nack reports the lane's next job, which also gives back the later ones.
 func (w *worker) nack(l *lane, f *failure) {
-	w.acks.add(ack{job: l.jobs[l.next], failure: f})
+	w.addAck(l.jobs[l.next], newNack(l.jobs[l.next], f, nil))
 	if f != handedBack && l.next+1 < len(l.jobs) {
 		w.recentJobs /= 2
 	}
@@ -296,15 +296,6 @@ func (f *failure) attrs() []any {
 		return []any{"error", f.text, "stack", string(f.stack)}
 	}
 	return []any{"error", f.text}
-}
-
-// logFailure uses the level Error only if the job has ended, because error trackers collect that level.
-func (w *worker) logFailure(d *delivery, f *failure) {
-	level, message := slog.LevelWarn, "regent: a job failed"
-	if f.status == dead || d.isLastAttempt() {
-		level, message = slog.LevelError, "regent: a job failed, and is not retried"
-	}
-	w.log.Log(w.values, level, message, append(f.attrs(), "job", unquote(d.id), "partition", d.partition)...)
 }
 
 // fail keeps the job and the rest of its lane from further calls.
@@ -322,8 +313,8 @@ func (c *call) fail(d *delivery, f *failure) {
 	}
 }
 
-// beginAck checks that the handler may acknowledge the jobs in its transaction. A call of endAck must follow in any case.
-func (c *call) beginAck(jobs []*delivery) error {
+// stage checks that the handler may acknowledge the jobs in its transaction. From then on, they may be complete.
+func (c *call) stage(jobs []*delivery) error {
 	c.worker.mu.Lock()
 	defer c.worker.mu.Unlock()
 	named := make(map[*delivery]bool, len(jobs))
@@ -335,28 +326,23 @@ func (c *call) beginAck(jobs []*delivery) error {
 		case l.call != c || l.released:
 			return errors.New("regent: a job cannot be acknowledged after its handler has returned, or its worker has stopped")
 		case d.index >= l.end:
-			return fmt.Errorf("regent: job %s cannot be acknowledged, because it or an earlier job of its partition has failed", d.id)
+			return fmt.Errorf("regent: job %s cannot be acknowledged, because it or an earlier job of its partition has failed", d.ID)
 		case d.index > l.next && !named[l.jobs[d.index-1]]:
-			return fmt.Errorf("regent: the ack of job %s would also complete job %s, so pass both to AckBatch", d.id, l.jobs[d.index-1].id)
+			return fmt.Errorf("regent: the ack of job %s would also complete job %s, so pass both to AckBatch", d.ID, l.jobs[d.index-1].ID)
 		}
 	}
 	for _, d := range jobs {
-		d.acking++
+		d.staged = true
 	}
 	return nil
 }
 
-// endAck records the outcome. A statement that has failed has aborted its transaction, so it has staged nothing.
-func (c *call) endAck(jobs []*delivery, ran bool, err error) {
-	f := newFailure(err)
+func (c *call) recordAck(jobs []*delivery, f *failure) {
 	c.worker.mu.Lock()
 	defer c.worker.mu.Unlock()
 	for _, d := range jobs {
-		if ran {
-			d.acking--
-		}
 		if d.lane.call == c {
-			d.staged, d.ackErr = d.staged || f == nil, f
+			d.ackErr = f
 		}
 	}
 }

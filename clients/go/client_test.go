@@ -165,7 +165,7 @@ func TestAnOutageBoundsAndFailsTheWaitingPushes(t *testing.T) {
 			accepted = append(accepted, pending)
 		}
 		expect(t, "the blocked push", err, regent.ErrUnavailable)
-		expect(t, "accepted pushes", len(accepted), 10)
+		expect(t, "accepted pushes", len(accepted), 11) // Each has 95 bytes.
 		for _, pending := range accepted {
 			result, err := pending.Wait(t.Context())
 			refusal, _ := errors.AsType[*regent.StatusError](err)
@@ -306,41 +306,29 @@ func TestCloseDrainsWorkersBeforeItRefusesTheirPushes(t *testing.T) {
 	})
 }
 
-func TestASlowResponseKeepsItsLeaseAndShrinksTheNextPop(t *testing.T) {
+func TestASlowResponseIsHandedBackAndShrinksTheNextPop(t *testing.T) {
 	scripted(t, regent.Config{}, func(t *testing.T, s *script, _ *regent.Client, q *regent.Queue[int]) {
-		s.deliver(0, "")
-		others, runs := s.respond, 0
-		s.respond = func(r *http.Request, body []byte) (*http.Response, error) {
+		s.respond = func(r *http.Request, _ []byte) (*http.Response, error) {
 			if r.Method != "GET" || s.count("pop") > 1 {
-				return others(r, body)
+				return nil, nil
 			}
-			reader, writer := io.Pipe()
-			go func() {
-				defer writer.Close()
-				head, rest, _ := strings.Cut(popped(1, ""), `"transactionId"`)
-				io.WriteString(writer, head)
-				for range 100 {
-					time.Sleep(time.Second)
-					io.WriteString(writer, " ")
-				}
-				io.WriteString(writer, `"transactionId"`+rest)
-			}()
-			return &http.Response{StatusCode: 200, Body: reader}, nil
+			time.Sleep(5 * time.Second)
+			return reply(200, popped(1, `"leaseSeconds": 4,`))
 		}
-		expect(t, "Work", q.Work(workFor(t, 110*time.Second), func(context.Context, *regent.Job[int]) error { runs++; return nil }, nil), nil)
-		expect(t, "runs and smaller pops", []int{runs, s.count("maxBytes=16384")}, []int{1, 1})
+		runs := 0
+		expect(t, "Work", q.Work(workFor(t, 10*time.Second), func(context.Context, *regent.Job[int]) error { runs++; return nil }, nil), nil)
+		expect(t, "runs, hand-backs and smaller pops", []int{runs, s.count("ack/batch"), s.count("maxBytes=262144")}, []int{0, 1, 1})
 	})
 }
 
-func TestAWorkerOutlastsAProxyAndAnExpiredToken(t *testing.T) {
-	config := regent.Config{TokenFunc: func(context.Context) (string, error) { return "t", nil }}
-	scripted(t, config, func(t *testing.T, s *script, _ *regent.Client, q *regent.Queue[int]) {
+func TestAWorkerOutlastsAProxyButNotARefusal(t *testing.T) {
+	scripted(t, regent.Config{}, func(t *testing.T, s *script, _ *regent.Client, q *regent.Queue[int]) {
+		statuses := []int{404, 200, 403, 302, 401}
 		s.respond = func(*http.Request, []byte) (*http.Response, error) {
-			statuses := []int{204, 404, 200, 403, 401, 204, 401}
-			return reply(statuses[min(s.count("pop"), len(statuses))-1], map[bool]string{true: "<html>"}[s.count("pop") > 1 && s.count("pop") != 6])
+			return reply(statuses[s.count("pop")-1], "<html>")
 		}
 		expect(t, "Work", q.Work(t.Context(), succeed, nil), regent.ErrUnauthorized)
-		expect(t, "the last refusal was retried", s.count("pop") > 10, true)
+		expect(t, "pops", s.count("pop"), len(statuses))
 	})
 }
 

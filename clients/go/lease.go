@@ -2,7 +2,6 @@ package regent
 
 import (
 	"encoding/json"
-	"math/rand/v2"
 	"net/http"
 	"net/url"
 	"slices"
@@ -13,15 +12,13 @@ import (
 // A lease covers the jobs of one pop. It belongs to the worker's mutex, apart from the fields that are set before its jobs start.
 type lease struct {
 	id          string
-	duration    time.Duration
 	ordered     bool
 	retryLimit  int
 	acksMayWait bool
 	receivedAt  time.Time
-	startDelay  time.Duration // for a suspect
 	isSuspect   bool
 
-	users              int // the download, the lanes and the unconfirmed acks for which the lease is renewed
+	users              int // the lanes and the unconfirmed acks for which the lease is renewed
 	renewAt, expiresAt time.Time
 	renewing           bool
 	// Jobs that handlers have acknowledged in their own transactions. One that was rolled back returns when the lease expires,
@@ -51,19 +48,11 @@ type laneKey struct {
 	offset    int64 // only on an unordered queue
 }
 
-func (l *lane) isRetry() bool             { return l.jobs[0].failures > 0 }
+func (l *lane) isRetry() bool             { return l.jobs[0].Failures > 0 }
 func (l *lane) isLost(now time.Time) bool { return l.rejected || now.After(l.lease.expiresAt) }
 
-// newLease returns a lease with one user.
-func (w *worker) newLease(id string, duration time.Duration, from time.Time) *lease {
-	l := &lease{id: id, duration: duration, users: 1}
-	l.extend(from)
-	w.leases[l] = struct{}{}
-	return l
-}
-
-func (l *lease) extend(from time.Time) {
-	l.renewAt, l.expiresAt = from.Add(l.duration/3), from.Add(l.duration)
+func (l *lease) extend(from time.Time, d time.Duration) {
+	l.renewAt, l.expiresAt = from.Add(d/3), from.Add(d)
 }
 
 func (w *worker) unuse(l *lease) {
@@ -87,7 +76,6 @@ func (w *worker) keepLeases() {
 	for sleep(w.alive, tick) {
 		w.mu.Lock()
 		now := time.Now()
-		w.frozen, w.tickedAt = max(w.frozen, now.Sub(w.tickedAt)-tick), now
 		// Waiting for a slow broker must not shrink the pops, which would load it even more.
 		if w.freeSlots < w.Concurrency {
 			w.recentJobs /= 2
@@ -112,43 +100,41 @@ func (w *worker) keepLeases() {
 func (w *worker) interruptLost(now time.Time) {
 	for _, l := range w.active {
 		// A handler's own ack ends the lease, which is no loss.
-		if l.call != nil && l.isLost(now) && !l.jobs[l.next].staged && l.jobs[l.next].acking == 0 {
+		if l.call != nil && l.isLost(now) && !l.jobs[l.next].staged {
 			w.interrupt(l, ErrLeaseLost)
 		}
 	}
 }
 
 func (w *worker) renewDue(now time.Time) {
-	due := map[time.Duration][]*lease{}
+	var due []*lease
 	for l := range w.leases {
 		switch {
 		case now.After(l.expiresAt):
 			w.forget(l)
 		// A batch that waits collects a lease with each pop. The gap between rounds lets those share their renewals.
-		case !l.renewing && now.After(l.renewAt) && now.Sub(w.renewedAt) > l.duration/12:
-			due[l.duration] = append(due[l.duration], l)
+		case !l.renewing && now.After(l.renewAt) && now.Sub(w.renewedAt) > w.leaseTime/12:
+			due = append(due, l)
 			for _, d := range l.unverified {
-				w.acks.add(ack{job: d, failure: uncommitted, probe: new(probe)})
+				w.addAck(d, newNack(d, uncommitted, new(sync.WaitGroup)))
 			}
 			l.unverified = nil
 		}
 	}
-	for _, leases := range due {
+	for chunk := range slices.Chunk(due, 1000) {
 		w.renewedAt = now
-		for chunk := range slices.Chunk(leases, 1000) {
-			w.renew(chunk)
-		}
+		w.renew(chunk)
 	}
 }
 
-// renew starts one request for leases of the same duration.
+// renew starts one request.
 func (w *worker) renew(leases []*lease) {
-	sentAt, first := time.Now(), leases[0]
+	sentAt, duration := time.Now(), w.leaseTime
 	budget, ids := minBackoff, []string{}
 	for _, l := range leases {
 		l.renewing, budget, ids = true, max(budget, l.expiresAt.Sub(sentAt)), append(ids, l.id)
 	}
-	fields := map[string]any{"seconds": first.duration / time.Second}
+	fields := map[string]any{"seconds": duration / time.Second}
 	if len(ids) > 1 {
 		fields["otherLeaseIds"] = ids[1:]
 	}
@@ -158,8 +144,8 @@ func (w *worker) renew(leases []*lease) {
 			Ended, Locked []string
 		}
 		body, _ := json.Marshal(fields) // Numbers and strings cannot fail.
-		err := w.transport.do(w.alive, request{
-			method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(first.id) + "/extend", body: body, purpose: forWork, budget: budget,
+		err := w.client.do(w.alive, request{
+			method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(ids[0]) + "/extend", body: body, purpose: forWork, budget: budget,
 			parse: func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Success != nil },
 		})
 		if err != nil {
@@ -179,7 +165,7 @@ func (w *worker) renew(leases []*lease) {
 			case slices.Contains(reply.Ended, l.id) || len(leases) == 1 && !*reply.Success:
 				w.forget(l)
 			default:
-				l.extend(sentAt)
+				l.extend(sentAt, duration)
 			}
 		}
 		w.interruptLost(time.Now())
@@ -194,16 +180,9 @@ const suspectDelay = 2 * time.Second
 var suspects suspectGate
 
 type suspectGate struct {
-	mu      sync.Mutex
-	workers int
-	owner   *worker
-	leases  int
-}
-
-func (g *suspectGate) join(workers int) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.workers += workers
+	mu     sync.Mutex
+	owner  *worker
+	leases int
 }
 
 // admit reports whether the suspect of this lease may run.
@@ -214,10 +193,6 @@ func (g *suspectGate) admit(w *worker, l *lease) bool {
 		return false
 	}
 	g.owner, g.leases, l.isSuspect = w, g.leases+1, true
-	if g.workers > 1 {
-		// Other suspects need time to be handed back. It is random, or two that expired together could meet again and again.
-		l.startDelay = 100*time.Millisecond + rand.N(300*time.Millisecond)
-	}
 	return true
 }
 

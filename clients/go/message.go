@@ -3,9 +3,7 @@ package regent
 import (
 	"encoding/binary"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"maps"
 	"math/rand/v2"
 	"time"
@@ -38,50 +36,49 @@ type Message[T any] struct {
 	Options PushOptions
 }
 
-// An item is a checked message with an ID.
+// An item is a message as the push route accepts it.
 type item struct {
-	id, partition string
-	payload       []byte
-	options       []byte // a JSON object that both the push route and queen.push accept, or nil
+	Queue     string `json:"queue"`
+	Partition string `json:"partition"`
+	ID        string `json:"transactionId"`
+	Payload   any    `json:"payload"`
+	itemOptions
 }
 
-func newItem(data any, o PushOptions) (item, error) {
-	// JSON would replace the invalid bytes, and different IDs would become duplicates.
-	if !utf8.ValidString(o.ID) || !utf8.ValidString(o.Partition) {
-		return item{}, errors.New("regent: ID and Partition must be valid UTF-8")
-	}
-	if o.Delay != 0 && !o.RunAt.IsZero() {
-		return item{}, errors.New("regent: set either Delay or RunAt")
-	}
-	payload, err := json.Marshal(data)
-	it := item{id: o.ID, partition: o.Partition, payload: payload}
-	if it.id == "" {
-		it.id = newID()
-	}
-	if err == nil && (len(o.Headers) > 0 || o.WaitForEarlier || o.Delay > 0 || !o.RunAt.IsZero()) {
-		it.options, err = json.Marshal(struct {
-			Headers   map[string]string `json:"headers,omitempty"`
-			DelayMs   int64             `json:"delayMs,omitzero"`
-			DeliverAt time.Time         `json:"deliverAt,omitzero"`
-		}{o.headers(), milliseconds(max(o.Delay, 0)), o.RunAt.UTC()})
-	}
-	if err != nil {
-		return item{}, fmt.Errorf("regent: encoding the message: %w", err)
-	}
-	return it, nil
+// These are also the options of queen.push.
+type itemOptions struct {
+	Headers   map[string]string `json:"headers,omitempty"`
+	DelayMs   int64             `json:"delayMs,omitzero"`
+	DeliverAt *time.Time        `json:"deliverAt,omitzero"`
 }
 
-func newItems[T any](messages []Message[T]) (items []item, err error) {
-	items = make([]item, len(messages))
+func newItems[T any](queue string, messages []Message[T]) ([]item, error) {
+	items := make([]item, len(messages))
 	for i := range messages {
-		if items[i], err = newItem(&messages[i].Data, messages[i].Options); err != nil {
-			return nil, fmt.Errorf("%w (message %d)", err, i)
+		o := messages[i].Options
+		// JSON would replace the invalid bytes, and different IDs would become duplicates.
+		if !utf8.ValidString(o.ID) || !utf8.ValidString(o.Partition) {
+			return nil, errors.New("regent: ID and Partition must be valid UTF-8")
+		}
+		if o.Delay != 0 && !o.RunAt.IsZero() {
+			return nil, errors.New("regent: set either Delay or RunAt")
+		}
+		if o.ID == "" {
+			o.ID = newID()
+		}
+		// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
+		items[i] = item{queue, o.Partition, o.ID, &messages[i].Data, itemOptions{Headers: o.headers(), DelayMs: milliseconds(max(o.Delay, 0))}}
+		if !o.RunAt.IsZero() {
+			items[i].DeliverAt = new(o.RunAt.UTC())
 		}
 	}
 	return items, nil
 }
 
 func (o PushOptions) headers() map[string]string {
+	if len(o.Headers) == 0 && !o.WaitForEarlier {
+		return nil
+	}
 	headers := map[string]string{}
 	maps.Copy(headers, o.Headers)
 	// The broker adds these and refuses them in a push, so a handler could not pass its job's headers on.
@@ -92,21 +89,6 @@ func (o PushOptions) headers() map[string]string {
 		headers[waitHeader] = "earlier"
 	}
 	return headers
-}
-
-func (it item) size() int {
-	return len(it.id) + len(it.partition) + len(it.payload) + len(it.options) + 64
-}
-
-func (it item) appendTo(b []byte, queue string) []byte {
-	b = appendText(b, `{"queue":`, queue)
-	b = appendText(b, `,"partition":`, it.partition)
-	b = appendText(b, `,"transactionId":`, it.id)
-	b = append(append(b, `,"payload":`...), it.payload...)
-	if len(it.options) > len("{}") {
-		return append(append(b, ','), it.options[1:]...)
-	}
-	return append(b, '}')
 }
 
 // newID returns a UUID of version 7, because the broker deduplicates IDs most cheaply if they contain their creation time.

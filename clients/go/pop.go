@@ -3,283 +3,192 @@ package regent
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 )
 
 const (
-	pollTime = 20 * time.Second
+	maxPollTime = 20 * time.Second
 	// The pause after an empty pop that did not wait, as during pop maintenance.
 	emptyPopPause = 500 * time.Millisecond
 	// A pop this young may be about to return jobs, which would stay leased if a shutdown aborted it.
 	popGrace = time.Second
-
-	// A response should take about this long to arrive.
-	downloadTime  = 5 * time.Second
+	// A job whose lease has expired this often becomes a dead letter, unless its queue has another limit.
+	maxDeliveries = 5
+	// The limit of a response's size shrinks after a failed pop, and grows after a quick one, so that it suits a slow link.
 	firstPopBytes = 2 << 20
 	minPopBytes   = 16 << 10
-	// Buffers make a short download look faster than the link is.
-	maxPopGrowth = 8
 )
 
-// A delivery is a message as a pop returns it. Its byte slices are JSON, and share the response's memory.
+// popped is the response to a pop. The tags spare encoding/json a search that ignores case.
+type popped struct {
+	LeaseID      string      `json:"leaseId"`
+	LeaseSeconds int         `json:"leaseSeconds"`
+	RetryLimit   *int        `json:"retryLimit"` // nil from a broker that is too old
+	Ordered      bool        `json:"ordered"`
+	AcksMayWait  bool        `json:"acksMayWait"`
+	Truncated    bool        `json:"truncated"`
+	Conflation   bool        `json:"conflation"`
+	Messages     []*delivery `json:"messages"`
+}
+
+// A delivery is a message as a pop returns it. Its unexported fields belong to the worker's mutex.
 type delivery struct {
-	id, partitionID, data, headers, createdAt []byte
-	partition                                 string
-	offset                                    int64
-	attempt, failures, deadLettersBefore      int
-	isFollowUp, isSuspect                     bool
+	ID                string            `json:"transactionId"`
+	Partition         string            `json:"partition"`
+	PartitionID       string            `json:"partitionId"`
+	Offset            int64             `json:"offset"`
+	Data              json.RawMessage   `json:"data"`
+	Headers           map[string]string `json:"headers"`
+	CreatedAt         time.Time         `json:"createdAt"`
+	Attempt           int               `json:"attempt"`
+	Failures          int               `json:"failures"`
+	DeadLettersBefore *int              `json:"deadLettersBefore"` // only for a job that waits for earlier ones
+	Suspect           *bool             `json:"suspect"`
 
 	lane  *lane
 	index int // in lane.jobs
 
-	// These record the acks in the handler's own transaction, and belong to the worker's mutex.
-	acking int      // how many are under way
-	staged bool     // one has succeeded, but its transaction may have rolled back
-	ackErr *failure // of the latest one
+	staged    bool     // the handler has sent an ack in its own transaction, which may have rolled back
+	ackErr    *failure // of the latest such ack
+	committed bool     // the broker has confirmed that ack
 }
 
-func (d *delivery) isLastAttempt() bool { return d.failures >= d.lane.lease.retryLimit }
+func (d *delivery) isLastAttempt() bool { return d.Failures >= d.lane.lease.retryLimit }
 
-// popped is the response to a pop.
-type popped struct {
-	leaseID                                     string
-	leaseSeconds                                int64
-	retryLimit                                  int // -1 from a broker that is too old
-	ordered, acksMayWait, truncated, conflation bool
-	hasMessages                                 bool // the field, even if it is empty
-	messages                                    []*delivery
-}
-
-// parsePopped reports whether data is a complete response. With onlyHead, it stops at the messages.
-func parsePopped(data []byte, onlyHead bool) (p popped, ok bool) {
-	p.retryLimit = -1
-	s := scanner{data: data}
-	for key := range s.members() {
-		switch string(key) {
-		case "leaseId":
-			p.leaseID = s.text()
-		case "leaseSeconds":
-			p.leaseSeconds = s.integer()
-		case "retryLimit":
-			p.retryLimit = int(s.integer())
-		case "ordered":
-			p.ordered = s.isTrue()
-		case "acksMayWait":
-			p.acksMayWait = s.isTrue()
-		case "truncated":
-			p.truncated = s.isTrue()
-		case "conflation":
-			p.conflation = s.isTrue()
-		case "messages":
-			if p.hasMessages = true; onlyHead {
-				return p, true
-			}
-			for i := range s.elements() {
-				p.messages = append(p.messages, new(delivery))
-				p.messages[i].parse(&s)
-			}
-		}
+func (d *delivery) isSuspect() bool {
+	unexplained := d.Attempt - 1 - d.Failures
+	if d.Suspect == nil {
+		// A broker of 0.7.0 does not name its suspects, so earlier runs that were postponed look like crashes.
+		return unexplained > 1
 	}
-	return p, len(data) == 0 || s.ok() && p.hasMessages
-}
-
-func (d *delivery) parse(s *scanner) {
-	var suspect []byte
-	for key := range s.members() {
-		switch string(key) {
-		case "transactionId":
-			d.id = s.value()
-		case "partitionId":
-			d.partitionID = s.value()
-		case "partition":
-			d.partition = s.text()
-		case "data":
-			d.data = s.value()
-		case "headers":
-			d.headers = s.value()
-		case "createdAt":
-			d.createdAt = s.value()
-		case "offset":
-			d.offset = s.integer()
-		case "attempt":
-			d.attempt = int(s.integer())
-		case "failures":
-			d.failures = int(s.integer())
-		case "deadLettersBefore":
-			d.deadLettersBefore, d.isFollowUp = int(s.integer()), true
-		case "suspect":
-			suspect = s.value()
-		}
-	}
-	s.bad = s.bad || d.id == nil || d.partitionID == nil
-	// A broker of 0.7.0 does not name its suspects, so earlier runs that were postponed look like crashes.
-	unexplained := d.attempt - 1 - d.failures
-	d.isSuspect = unexplained > 0 && string(suspect) == "true" || unexplained > 1 && suspect == nil
-}
-
-// A poller pops for a worker, and fits the size of the responses to the link. Its methods take the worker's mutex.
-type poller struct {
-	*worker
-	path                  string
-	maxBytes, maxMessages int
-
-	// The response that is arriving. Its lease is renewed meanwhile.
-	firstByteAt time.Time
-	received    int
-	lease       *lease
+	return *d.Suspect && unexplained > 0
 }
 
 // poll pops until the worker stops. It takes mu.
-func (w *worker) poll() error {
+func (w *worker) poll(queue string) error {
 	defer w.stop()
 	query := url.Values{
 		"consumerGroup": {w.Group}, "subscriptionMode": {string(cmp.Or(w.Start, StartAll))}, "guardStart": {fmt.Sprint(w.Start == "")},
-		"leaseSeconds": {fmt.Sprint(int(w.leaseTime(0).Seconds()))}, "preferLeaseTime": {fmt.Sprint(w.Lease == 0)},
-		"conflation": {"false"}, "strictConflation": {"true"}, "fallbackMaxDeliveries": {fmt.Sprint(w.MaxDeliveries)},
-		"details": {"true"}, "wait": {"true"}, "timeout": {fmt.Sprint(pollTime.Milliseconds())},
+		"leaseSeconds": {fmt.Sprint(int(w.leaseTime.Seconds()))}, "preferLeaseTime": {fmt.Sprint(w.Lease == 0)},
+		"conflation": {"false"}, "strictConflation": {"true"}, "fallbackMaxDeliveries": {fmt.Sprint(maxDeliveries)},
+		"details": {"true"}, "wait": {"true"},
 	}
-	path := "/api/v1/pop/queue/" + url.PathEscape(w.queue) + "?" + query.Encode()
-	p := poller{worker: w, path: path, maxBytes: firstPopBytes, maxMessages: math.MaxInt}
+	path := "/api/v1/pop/queue/" + url.PathEscape(queue) + "?" + query.Encode()
 	for {
 		var size int
 		w.mu.Lock()
 		w.await(w.stopping, func() bool { size = w.demand(); return size > 0 })
-		w.frozen = 0
 		w.mu.Unlock()
 		if w.stopping.Err() != nil {
 			return nil
 		}
-		began := time.Now()
-		if n, err := p.pop(size); err != nil {
+		if err := w.pop(path, size); err != nil {
 			return err
-		} else if n == 0 && time.Since(began) < pollTime/2 {
-			sleep(w.stopping, emptyPopPause)
 		}
 	}
 }
 
-func (w *worker) leaseTime(granted int64) time.Duration {
-	return cmp.Or(time.Duration(granted)*time.Second, w.Lease, 30*time.Second)
-}
-
-func (p *poller) pop(size int) (int, error) {
-	ctx, cancel := context.WithCancel(p.alive)
+// pop takes mu. Only it changes leaseTime and popBytes.
+func (w *worker) pop(path string, size int) error {
+	ctx, cancel := context.WithCancel(w.alive)
 	defer cancel()
 	abortAt := time.Now().Add(popGrace)
-	defer context.AfterFunc(p.stopping, func() { sleep(ctx, time.Until(abortAt)); cancel() })()
-	defer p.endDownload()
+	defer context.AfterFunc(w.stopping, func() { sleep(ctx, time.Until(abortAt)); cancel() })()
 
+	// A lease counts from the start of its pop, because a frozen process or a slow link can hide when the broker granted it.
+	// A poll must therefore leave most of the lease.
+	wait := min(w.leaseTime/3, maxPollTime)
+	var sentAt time.Time
 	var response popped
-	err := p.transport.do(ctx, request{
-		method: http.MethodGet, path: p.path, purpose: forWork, budget: math.MaxInt64, silence: pollTime + 10*time.Second, progress: p.progress,
-		parse: func(data []byte) (ok bool) { response, ok = parsePopped(data, false); return ok },
+	err := w.client.do(ctx, request{
+		method: http.MethodGet, path: path, purpose: forWork, budget: math.MaxInt64, timeout: wait + 10*time.Second,
 		query: func() string {
-			if p.lease != nil { // The previous response broke off.
-				p.maxBytes = max(min(p.maxBytes, p.received/2), minPopBytes)
+			if !sentAt.IsZero() {
+				w.shrinkPops()
 			}
-			p.endDownload()
-			n := min(size, p.maxMessages)
-			return fmt.Sprintf("&batch=%d&partitions=%d&maxBytes=%d", n, n, p.maxBytes)
+			sentAt = time.Now()
+			return fmt.Sprintf("&timeout=%d&batch=%d&partitions=%[2]d&maxBytes=%d", wait.Milliseconds(), size, w.popBytes)
+		},
+		parse: func(body []byte) bool {
+			if response = (popped{}); time.Since(sentAt) < wait/3 {
+				w.popBytes = max(w.popBytes, 2*len(body))
+			}
+			return len(body) == 0 || json.Unmarshal(body, &response) == nil && response.Messages != nil && !slices.Contains(response.Messages, nil)
 		},
 	})
-	n := len(response.messages)
 	switch {
 	case err != nil:
-		return 0, err
-	case response.conflation:
-		err = fmt.Errorf("regent: group %s skips all but the newest job of a partition, so use another group", p.Group)
-	case n > 0 && response.retryLimit < 0:
-		err = errors.New("regent: the broker is too old: this client needs Regent 0.7.0 or newer to run a worker")
+		return err
+	case response.Conflation:
+		w.report(fmt.Errorf("regent: group %s skips all but the newest job of a partition, so use another group", w.Group))
+	case len(response.Messages) > 0 && response.RetryLimit == nil:
+		w.report(errors.New("regent: the broker is too old: this client needs Regent 0.7.0 or newer to run a worker"))
+	case len(response.Messages) == 0 && time.Since(sentAt) < wait/2:
+		sleep(w.stopping, emptyPopPause)
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if n < size {
-		p.recentJobs /= 2
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(response.Messages) < size {
+		w.recentJobs /= 2
 	}
-	if n > 0 {
-		if p.lease == nil {
-			p.lease = p.newLease(response.leaseID, p.leaseTime(response.leaseSeconds), p.firstByteAt)
-		}
-		p.fitToLink(n)
-		p.accept(p.lease, response, err == nil)
+	if len(response.Messages) > 0 {
+		w.accept(response, sentAt)
 	}
-	return n, err
+	return nil
 }
 
-func (p *poller) progress(body []byte) {
-	if p.received == 0 {
-		p.firstByteAt = time.Now()
-	}
-	if p.received = len(body); p.lease != nil {
-		return
-	}
-	if head, ok := parsePopped(body[:min(len(body), 64<<10)], true); ok && head.leaseID != "" {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.lease = p.newLease(head.leaseID, p.leaseTime(head.leaseSeconds), p.firstByteAt)
-	}
-}
+func (w *worker) shrinkPops() { w.popBytes = max(min(w.popBytes, firstPopBytes)/8, minPopBytes) }
 
-func (p *poller) endDownload() {
-	if p.lease != nil {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.unuse(p.lease)
+// accept starts the jobs of a response, or hands them back.
+func (w *worker) accept(response popped, sentAt time.Time) {
+	w.leaseTime = cmp.Or(time.Duration(response.LeaseSeconds)*time.Second, w.leaseTime)
+	w.unordered, w.truncated = !response.Ordered, response.Truncated
+	leased := &lease{
+		id: response.LeaseID, ordered: response.Ordered, retryLimit: orZero(response.RetryLimit), acksMayWait: response.AcksMayWait,
+		receivedAt: time.Now(),
 	}
-	p.lease, p.received = nil, 0
-}
-
-func (p *poller) fitToLink(messages int) {
-	growth := min(float64(downloadTime)/float64(max(time.Since(p.firstByteAt), 1)), maxPopGrowth)
-	carried := int(min(float64(p.received)*growth, 1<<30))
-	if growth < 1 {
-		p.maxBytes = minPopBytes
+	leased.extend(sentAt, w.leaseTime)
+	lanes := leased.split(response.Messages)
+	leased.users, w.leases[leased] = len(lanes), struct{}{}
+	isLate := leased.receivedAt.After(leased.expiresAt)
+	if isLate {
+		w.shrinkPops()
+		w.log.Warn("regent: a pop took longer than its lease, so its jobs are handed back", "lease", w.leaseTime)
 	}
-	p.maxBytes, p.maxMessages = max(p.maxBytes, carried), math.MaxInt
-	// The broker would otherwise lease and read many messages for which the response has no room.
-	if growth < maxPopGrowth && 2*p.received > p.maxBytes {
-		p.maxMessages = int(2*int64(messages)*int64(p.maxBytes)/int64(p.received)) + 1
-	}
-}
-
-// accept splits a response into lanes, and starts them or hands them back.
-func (w *worker) accept(leased *lease, response popped, usable bool) {
-	now := time.Now()
-	leased.receivedAt, leased.retryLimit, leased.acksMayWait = now, response.retryLimit, response.acksMayWait
-	leased.ordered, w.unordered, w.truncated = response.ordered, !response.ordered, response.truncated
-	lanes := make([]*lane, 0, len(response.messages))
-	byKey := make(map[laneKey]*lane, len(response.messages))
-	for i, d := range response.messages {
-		key := laneKey{partition: d.partition}
-		if !response.ordered {
-			key.offset = d.offset
-		}
-		if d.lane = byKey[key]; d.lane == nil || !response.ordered {
-			// The capacity of one makes append copy, so that only a lane with several jobs needs memory for them.
-			d.lane = &lane{key: key, lease: leased, readyAt: now, jobs: response.messages[i : i+1 : i+1]}
-			byKey[key], lanes = d.lane, append(lanes, d.lane)
-		} else {
-			d.index, d.lane.jobs = len(d.lane.jobs), append(d.lane.jobs, d)
-		}
-		d.lane.end++
-	}
-	leased.users += len(lanes)
-	// While the process was frozen, the response may have lain unread until its lease expired.
-	isStale := max(w.frozen, now.Sub(w.tickedAt)-tick) > leased.duration/2
 	for _, l := range lanes {
 		switch {
-		case !usable || isStale || w.stopping.Err() != nil:
+		case isLate || w.stopping.Err() != nil:
 			w.handBack(l)
-		case len(response.messages) == 1 && l.jobs[0].isSuspect && !suspects.admit(w, leased):
+		case len(response.Messages) == 1 && l.jobs[0].isSuspect() && !suspects.admit(w, leased):
 			w.nack(l, &failure{status: retry, delay: suspectDelay})
 		default:
 			w.enqueue(l)
 		}
 	}
 	w.dispatch()
+}
+
+func (leased *lease) split(messages []*delivery) (lanes []*lane) {
+	byKey := make(map[laneKey]*lane, len(messages))
+	for _, d := range messages {
+		key := laneKey{partition: d.Partition}
+		if !leased.ordered {
+			key.offset = d.Offset
+		}
+		l := byKey[key]
+		if l == nil || !leased.ordered {
+			l = &lane{key: key, lease: leased, readyAt: leased.receivedAt}
+			byKey[key], lanes = l, append(lanes, l)
+		}
+		d.lane, d.index = l, len(l.jobs)
+		l.jobs, l.end = append(l.jobs, d), l.end+1
+	}
+	return lanes
 }

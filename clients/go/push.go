@@ -1,6 +1,10 @@
 package regent
 
-import "context"
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+)
 
 // A PushStatus says what has become of a message.
 type PushStatus string
@@ -24,43 +28,50 @@ type PushResult struct {
 // A lone push leaves immediately, and concurrent pushes to a queue share requests.
 // If ctx ends first, a message that has already left may still be stored.
 func (q *Queue[T]) Push(ctx context.Context, data T, options *PushOptions) (PushResult, error) {
-	p, err := q.start(ctx, data, options, false)
-	if err != nil {
+	results, err := q.PushMany(ctx, []Message[T]{{data, orZero(options)}})
+	if results == nil {
 		return PushResult{}, err
 	}
-	results, err := q.client.pusher.await(ctx, p)
 	return results[0], err
 }
 
 // PushMany stores messages in their order, with one request. It returns a result for each, also beside a [PushError].
 func (q *Queue[T]) PushMany(ctx context.Context, messages []Message[T]) ([]PushResult, error) {
-	items, err := newItems(messages)
-	if err != nil || len(items) == 0 {
+	if len(messages) == 0 {
+		return nil, nil
+	}
+	p, err := q.start(ctx, messages)
+	if err != nil {
 		return nil, err
 	}
-	p := &Pending{items: items, results: make([]PushResult, len(items))}
-	if err := q.client.pusher.add(ctx, q.name, p); err != nil {
-		return nil, err
+	if !p.await(ctx) {
+		q.client.withdraw(p)
+		return p.unknown(), ctx.Err()
 	}
-	return q.client.pusher.await(ctx, p)
+	return p.results, p.err
 }
 
 // PushAsync is like [Queue.Push], but does not wait for the broker, so one goroutine can push a fast stream in order.
 // It blocks only while [Config.MaxWaitingBytes] are waiting, and ctx applies only to that wait.
 // The message is not safe until [Pending.Wait] has succeeded. A failure is also logged.
 func (q *Queue[T]) PushAsync(ctx context.Context, data T, options *PushOptions) (*Pending, error) {
-	return q.start(ctx, data, options, true)
+	return q.start(ctx, []Message[T]{{data, orZero(options)}})
 }
 
-func (q *Queue[T]) start(ctx context.Context, data T, options *PushOptions, async bool) (*Pending, error) {
-	// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
-	it, err := newItem(&data, orZero(options))
+func (q *Queue[T]) start(ctx context.Context, messages []Message[T]) (*Pending, error) {
+	items, err := newItems(q.name, messages)
 	if err != nil {
 		return nil, err
 	}
-	p := &Pending{async: async}
-	p.items, p.results = append(p.oneItem[:0], it), p.oneResult[:]
-	if err := q.client.pusher.add(ctx, q.name, p); err != nil {
+	array, err := json.Marshal(items)
+	if err != nil {
+		return nil, fmt.Errorf("regent: encoding the message: %w", err)
+	}
+	p := &Pending{done: make(chan struct{}), results: make([]PushResult, len(items)), items: array[1 : len(array)-1]}
+	for i := range items {
+		p.results[i].ID = items[i].ID
+	}
+	if err := q.client.enqueue(ctx, q.name, p); err != nil {
 		return nil, err
 	}
 	return p, nil
@@ -68,32 +79,26 @@ func (q *Queue[T]) start(ctx context.Context, data T, options *PushOptions, asyn
 
 // A Pending is a push that is on its way.
 type Pending struct {
-	async bool
-	done  chan struct{}
+	done chan struct{}
 	// The statuses and err belong to the sender until done is closed.
 	results []PushResult
 	err     error
 
-	// These belong to the pusher's mutex until the push is taken.
-	items []item
-	size  int
-	line  *line // nil once the push has been taken or withdrawn
-
-	// A single message needs no further allocation.
-	oneItem   [1]item
-	oneResult [1]PushResult
+	// These belong to the client's mutex.
+	items []byte // JSON objects with commas between them, or nil if the push has been withdrawn
+	line  *line  // nil once the push has left
 }
 
 // Wait returns the outcome of the push. If ctx ends first, the push goes on, and Wait can be called again.
 func (p *Pending) Wait(ctx context.Context) (PushResult, error) {
-	if !p.isDone(ctx) {
+	if !p.await(ctx) {
 		return p.unknown()[0], ctx.Err()
 	}
 	return p.results[0], p.err
 }
 
-// isDone waits for the outcome, and prefers it to the end of ctx.
-func (p *Pending) isDone(ctx context.Context) bool {
+// await reports whether the push has an outcome, and prefers it to the end of ctx.
+func (p *Pending) await(ctx context.Context) bool {
 	select {
 	case <-p.done:
 		return true
@@ -113,4 +118,19 @@ func (p *Pending) unknown() []PushResult {
 		results[i].ID = p.results[i].ID
 	}
 	return results
+}
+
+type pushReply struct {
+	Status PushStatus `json:"status"`
+	Error  string     `json:"error"`
+}
+
+// record takes the push's outcome from the first replies.
+func (p *Pending) record(replies []pushReply) {
+	for i, reply := range replies[:len(p.results)] {
+		p.results[i].Status = reply.Status
+		if reply.Status != Queued && reply.Status != Duplicate && reply.Status != Buffered && p.err == nil {
+			p.err = &PushError{p.results[i].ID, reply.Error}
+		}
+	}
 }

@@ -1,11 +1,14 @@
 package regent
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
-	"sync"
+	"slices"
 	"time"
 )
 
@@ -18,269 +21,176 @@ const (
 	minGather  = time.Millisecond
 )
 
-// A pusher lets concurrent pushes share requests.
-type pusher struct {
-	transport *transport
-	maxBytes  int
-	ctx       context.Context
-	abort     context.CancelFunc
-	senders   sync.WaitGroup
-
-	mu       sync.Mutex
-	lines    map[string]*line
-	closed   bool
-	closeErr error // the first failure since Close began
-}
-
-// A line holds the pushes to one queue, so that a full queue delays no other.
+// A line holds the pushes to one queue, so that a full queue delays no other. It belongs to the client's mutex.
 // It exists while its goroutine runs, which sends one request at a time and so keeps the order.
 type line struct {
-	queue    string
-	waiting  []*Pending
-	bytes    int           // of the pushes that wait or are being sent
+	pushes   []*Pending // those that are being sent come first
+	bytes    int
 	expected int           // further pushes at which the wait for company ends
 	gathered chan struct{} // ends that wait
-	room     *room         // set while callers wait for bytes to fall
-	scratch  scratch       // belongs to the line's goroutine
 }
 
-type room struct {
-	done chan struct{}
-	err  error
-}
-
-func newPusher(t *transport, maxBytes int) *pusher {
-	p := &pusher{transport: t, maxBytes: maxBytes, lines: map[string]*line{}}
-	p.ctx, p.abort = context.WithCancel(context.Background())
-	return p
-}
-
-func (p *pusher) add(ctx context.Context, queue string, push *Pending) error {
-	push.done = make(chan struct{})
-	for i, it := range push.items {
-		push.results[i].ID = it.id
-		push.size += it.size() + len(queue)
-	}
+// enqueue adds a push to the line of its queue, and waits while that is full.
+func (c *Client) enqueue(ctx context.Context, queue string, p *Pending) error {
 	for ctx.Err() == nil {
-		full, err := p.tryAdd(queue, push)
-		if full == nil {
+		oldest, err := c.tryEnqueue(queue, p)
+		if oldest == nil {
 			return err
 		}
-		select {
-		case <-ctx.Done():
-		case <-full.done:
-			if full.err != nil {
-				return full.err
-			}
+		if oldest.await(ctx) && errors.Is(oldest.err, ErrUnavailable) {
+			return oldest.err
 		}
 	}
 	return ctx.Err()
 }
 
-// tryAdd returns what to wait for if the line is full.
-func (p *pusher) tryAdd(queue string, push *Pending) (*room, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.closed {
+// tryEnqueue returns the push to wait for if the line is full.
+func (c *Client) tryEnqueue(queue string, p *Pending) (*Pending, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.flushing {
 		return nil, ErrClosed
 	}
-	l := p.lines[queue]
+	l := c.lines[queue]
 	if l == nil {
-		l = &line{queue: queue, gathered: make(chan struct{}, 1)}
-		p.lines[queue] = l
-		p.senders.Go(func() { p.drain(l) })
+		l = new(line)
+		c.lines[queue] = l
+		c.senders.Go(func() { c.sendLine(queue, l) })
 	}
-	if l.bytes >= p.maxBytes {
-		if l.room == nil {
-			l.room = &room{done: make(chan struct{})}
-		}
-		return l.room, nil
+	if l.bytes >= c.config.MaxWaitingBytes {
+		return l.pushes[0], nil
 	}
-	push.line, l.waiting, l.bytes = l, append(l.waiting, push), l.bytes+push.size
-	if l.expected--; l.expected == 0 || l.bytes >= min(maxRequestBytes, p.maxBytes) {
+	p.line, l.pushes, l.bytes = l, append(l.pushes, p), l.bytes+len(p.items)
+	if l.expected--; l.expected == 0 || c.fillsRequest(l) {
 		notify(l.gathered)
 	}
 	return nil, nil
 }
 
-// await returns the outcome of a push. If ctx ends first, it withdraws the push, unless that has left.
-func (p *pusher) await(ctx context.Context, push *Pending) ([]PushResult, error) {
-	if push.isDone(ctx) {
-		return push.results, push.err
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if push.line != nil {
-		push.line.bytes -= push.size
-		push.line = nil
-		clear(push.items)
-	}
-	return push.unknown(), ctx.Err()
+func (c *Client) fillsRequest(l *line) bool {
+	return l.bytes >= min(maxRequestBytes, c.config.MaxWaitingBytes)
 }
 
-func (p *pusher) drain(l *line) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for crowded := 0; len(l.waiting) > 0; {
-		pushes, size := l.take(maxRequestBytes)
-		began := time.Now()
-		p.mu.Unlock()
-		var outage error
-		if len(pushes) > 0 {
-			outage = p.send(l, pushes, size)
+// withdraw keeps a push from being sent, unless it has left.
+func (c *Client) withdraw(p *Pending) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if p.line != nil {
+		p.line.bytes -= len(p.items)
+		p.items = nil
+	}
+}
+
+// sendLine sends requests until the line is empty.
+func (c *Client) sendLine(queue string, l *line) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for crowded := 0; len(l.pushes) > 0; {
+		began, pushes := time.Now(), l.nextRequest()
+		c.mu.Unlock()
+		outage := c.send(slices.DeleteFunc(slices.Clone(pushes), func(p *Pending) bool { return p.items == nil }))
+		c.mu.Lock()
+		if crowded++; len(l.pushes) < crowd {
+			crowded = 0
 		}
-		p.mu.Lock()
-		l.bytes -= size
 		if outage != nil {
 			// The later pushes fail too, because a repetition of these would otherwise be stored after them.
-			later, _ := l.take(l.bytes)
-			pushes, l.bytes = append(pushes, fail(later, outage)...), 0
-		}
-		if l.room != nil {
-			l.room.err = outage
-			close(l.room.done)
-			l.room = nil
-		}
-		if crowded++; len(pushes)+len(l.waiting) < crowd {
-			crowded = 0
+			fail(l.pushes[len(pushes):], outage)
+			pushes = l.pushes
 		}
 		// Callers that push again as soon as they have their result end the wait, so only a stream of independent pushes is delayed.
 		l.expected, l.gathered = len(pushes), make(chan struct{}, 1)
-		gathers, closing := crowded >= crowdedRequests && l.bytes < min(maxRequestBytes, p.maxBytes), p.closed
-		p.mu.Unlock()
-		err := p.finish(l.queue, pushes)
-		if gathers && !closing {
+		err := l.finish(len(pushes))
+		if c.flushing {
+			c.flushErr = cmp.Or(c.flushErr, err)
+		}
+		gathers := crowded >= crowdedRequests && !c.fillsRequest(l) && !c.flushing
+		c.mu.Unlock()
+		if err != nil {
+			c.config.Logger.Warn("regent: pushes failed", "queue", queue, "error", err)
+		}
+		if gathers {
 			select {
 			case <-l.gathered:
 			case <-time.After(max(pushPeriod-time.Since(began), minGather)):
 			}
 		}
-		p.mu.Lock()
-		if closing && p.closeErr == nil {
-			p.closeErr = err
-		}
+		c.mu.Lock()
 	}
-	delete(p.lines, l.queue)
+	delete(c.lines, queue)
 }
 
-// take removes the first pushes, and at least one unless all have been withdrawn.
-func (l *line) take(maxBytes int) (pushes []*Pending, size int) {
-	pushes = make([]*Pending, 0, min(len(l.waiting), 1024))
-	for ; len(l.waiting) > 0; l.waiting[0], l.waiting = nil, l.waiting[1:] {
-		if next := l.waiting[0]; next.line != nil {
-			if size > 0 && size+next.size > maxBytes {
-				break
-			}
-			next.line, pushes, size = nil, append(pushes, next), size+next.size
+// nextRequest returns the first pushes, and at least one. They can then no longer be withdrawn.
+func (l *line) nextRequest() []*Pending {
+	size := 0
+	for i, p := range l.pushes {
+		if size += len(p.items); i > 0 && size > maxRequestBytes {
+			return l.pushes[:i]
 		}
+		p.line = nil
 	}
-	return pushes, size
+	return l.pushes
 }
 
-// send records the outcome of each push. It returns an error only in an outage.
-func (p *pusher) send(l *line, pushes []*Pending, size int) error {
-	body := append(l.scratch.body(size+16), `{"items":[`...)
-	for _, push := range pushes {
-		for _, it := range push.items {
-			body = append(it.appendTo(body, l.queue), ',')
-		}
+// finish removes the first n pushes and wakes their callers. It returns the first error.
+func (l *line) finish(n int) (first error) {
+	for _, p := range l.pushes[:n] {
+		first = cmp.Or(first, p.err)
+		l.bytes -= len(p.items)
+		p.items, p.line = nil, nil
+		close(p.done)
 	}
-	body = append(body[:len(body)-1], "]}"...)
-	parse := func(data []byte) bool { return parsePushed(data, pushes) }
-	err := p.transport.do(p.ctx, request{
-		method: http.MethodPost, path: "/api/v1/push", body: body, purpose: forPush, scratch: &l.scratch, parse: parse,
-	})
-	if err == nil {
-		return nil
-	}
-	if p.ctx.Err() != nil {
-		err = fmt.Errorf("%w: %w before the push was confirmed", ErrUnavailable, ErrClosed)
-	}
-	fail(pushes, err)
-	if errors.Is(err, ErrUnavailable) {
-		return err
-	}
-	refused, ok := errors.AsType[*StatusError](err)
-	if !ok || len(pushes) == 1 || refused.Status != http.StatusBadRequest && refused.Status != http.StatusRequestEntityTooLarge {
-		return nil
-	}
-	// Nothing was stored. Halving finds the pushes that have caused the refusal, so that only those fail.
-	half := len(pushes) / 2
-	if err := p.send(l, pushes[:half], size/2); err != nil {
-		fail(pushes[half:], err)
-		return err
-	}
-	return p.send(l, pushes[half:], size/2)
-}
-
-func fail(pushes []*Pending, err error) []*Pending {
-	for _, push := range pushes {
-		push.err = err
-		for i := range push.results {
-			push.results[i].Status = ""
-		}
-	}
-	return pushes
-}
-
-func parsePushed(data []byte, pushes []*Pending) bool {
-	s, next := scanner{data: data}, 0
-	for range s.elements() {
-		if len(pushes) == 0 {
-			return false
-		}
-		push, status, reason := pushes[0], Failed, ""
-		for key := range s.members() {
-			switch string(key) {
-			case "status":
-				if text := s.value(); string(text) == `"queued"` {
-					status = Queued
-				} else {
-					status = PushStatus(unquote(text))
-				}
-			case "error":
-				reason = s.text()
-			}
-		}
-		if next == 0 {
-			push.err = nil
-		}
-		push.results[next].Status = status
-		if status != Queued && status != Duplicate && status != Buffered && push.err == nil {
-			push.err = &PushError{push.results[next].ID, reason}
-		}
-		if next++; next == len(push.results) {
-			pushes, next = pushes[1:], 0
-		}
-	}
-	return s.ok() && len(pushes) == 0
-}
-
-// finish wakes the callers, and returns the first error.
-func (p *pusher) finish(queue string, pushes []*Pending) (first error) {
-	unwatched := 0
-	for _, push := range pushes {
-		if push.err != nil && first == nil {
-			first = push.err
-		}
-		if push.err != nil && push.async {
-			unwatched++
-		}
-		clear(push.items)
-		close(push.done)
-	}
-	if unwatched > 0 {
-		p.transport.Logger.Error("regent: pushes failed", "queue", queue, "count", unwatched, "error", first)
-	}
+	l.pushes = slices.Delete(l.pushes, 0, n)
 	return first
 }
 
-func (p *pusher) close() error {
-	p.mu.Lock()
-	p.closed = true
-	p.mu.Unlock()
-	defer p.abort()
-	defer time.AfterFunc(p.transport.Timeout, p.abort).Stop()
-	p.senders.Wait()
-	return p.closeErr
+// send records the outcome of each push. It returns an error only in an outage.
+func (c *Client) send(pushes []*Pending) error {
+	if len(pushes) == 0 {
+		return nil
+	}
+	items, count := make([][]byte, len(pushes)), 0
+	for i, p := range pushes {
+		items[i], count = p.items, count+len(p.results)
+	}
+	replies := make([]pushReply, 0, count)
+	err := c.do(c.sending, request{
+		method: http.MethodPost, path: "/api/v1/push", purpose: forPush,
+		body:  slices.Concat([]byte(`{"items":[`), bytes.Join(items, []byte(",")), []byte("]}")),
+		parse: func(body []byte) bool { return parseList(body, &replies, count) },
+	})
+	switch status := statusOf(err); {
+	case err == nil:
+		for _, p := range pushes {
+			p.record(replies)
+			replies = replies[len(p.results):]
+		}
+		return nil
+	case c.sending.Err() != nil:
+		err = fmt.Errorf("%w: %w before the push was confirmed", ErrUnavailable, ErrClosed)
+	case len(pushes) > 1 && (status == http.StatusBadRequest || status == http.StatusRequestEntityTooLarge):
+		// Nothing was stored. Halving finds the pushes that have caused the refusal, so that only those fail.
+		half := len(pushes) / 2
+		if outage := c.send(pushes[:half]); outage != nil {
+			fail(pushes[half:], outage)
+			return outage
+		}
+		return c.send(pushes[half:])
+	}
+	if fail(pushes, err); errors.Is(err, ErrUnavailable) {
+		return err
+	}
+	return nil
+}
+
+// parseList reports whether body is an array of n results.
+func parseList[T any](body []byte, results *[]T, n int) bool {
+	clear((*results)[:cap(*results)]) // Unmarshal would keep the fields of an earlier attempt.
+	return json.Unmarshal(body, results) == nil && len(*results) == n
+}
+
+func fail(pushes []*Pending, err error) {
+	for _, p := range pushes {
+		p.err = err
+	}
 }

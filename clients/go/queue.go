@@ -53,13 +53,13 @@ func (q *Queue[T]) Declare(ctx context.Context, options *QueueOptions) error {
 		Warnings   []string
 	}
 	parse := func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Configured }
-	if err := q.client.transport.do(ctx, request{method: http.MethodPost, path: "/api/v1/configure", body: body, parse: parse}); err != nil {
+	if err := q.client.do(ctx, request{method: http.MethodPost, path: "/api/v1/configure", body: body, parse: parse}); err != nil {
 		return err
 	}
 	for _, warning := range reply.Warnings {
 		// A broker of 0.7.0 warns that it does not know this field.
 		if !strings.HasPrefix(warning, "strict ") {
-			q.client.transport.Logger.WarnContext(ctx, "regent: "+warning, "queue", q.name)
+			q.client.config.Logger.WarnContext(ctx, "regent: "+warning, "queue", q.name)
 		}
 	}
 	return nil

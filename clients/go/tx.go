@@ -22,23 +22,12 @@ const (
 
 // A Tx is the application's open transaction on the broker's database. Create it with [SQL] or [Pgx].
 // Those accept no pool or plain connection, on which a statement would commit by itself.
-type Tx interface {
-	exec(ctx context.Context, query string, args ...any) error
-}
-
-type execFunc func(ctx context.Context, query string, args ...any) error
-
-func (f execFunc) exec(ctx context.Context, query string, args ...any) error {
-	return f(ctx, query, args...)
+type Tx struct {
+	exec func(ctx context.Context, query string, args ...any) error
 }
 
 // SQL adapts a transaction of database/sql.
-func SQL(tx *sql.Tx) Tx {
-	return execFunc(func(ctx context.Context, query string, args ...any) error {
-		_, err := tx.ExecContext(ctx, query, args...)
-		return err
-	})
-}
+func SQL(tx *sql.Tx) Tx { return adapt(tx.ExecContext) }
 
 // PgxTx is the part of pgx.Tx that [Pgx] needs.
 type PgxTx[CommandTag any] interface {
@@ -47,11 +36,13 @@ type PgxTx[CommandTag any] interface {
 }
 
 // Pgx adapts a pgx.Tx of pgx 4 or 5. The compiler infers the type argument.
-func Pgx[CommandTag any](tx PgxTx[CommandTag]) Tx {
-	return execFunc(func(ctx context.Context, query string, args ...any) error {
-		_, err := tx.Exec(ctx, query, args...)
+func Pgx[CommandTag any](tx PgxTx[CommandTag]) Tx { return adapt(tx.Exec) }
+
+func adapt[Result any](exec func(context.Context, string, ...any) (Result, error)) Tx {
+	return Tx{func(ctx context.Context, query string, args ...any) error {
+		_, err := exec(ctx, query, args...)
 		return err
-	})
+	}}
 }
 
 // PushTx pushes a message when tx commits. It fails if the database role belongs to another tenant than the client.
@@ -61,28 +52,26 @@ func (q *Queue[T]) PushTx(ctx context.Context, tx Tx, data T, options *PushOptio
 
 // PushManyTx is like [Queue.PushTx] for several messages, with one statement.
 func (q *Queue[T]) PushManyTx(ctx context.Context, tx Tx, messages []Message[T]) error {
-	items, err := newItems(messages)
+	items, err := newItems(q.name, messages)
 	if err != nil || len(items) == 0 {
 		return err
 	}
-	rows := []byte{'['}
-	for _, it := range items {
-		rows = appendText(appendText(rows, "[", q.name), ",", it.partition)
-		// As a string, the payload keeps its bytes, and may hold the \u0000 that jsonb refuses.
-		rows = appendText(appendText(rows, ",", string(it.payload)), ",", it.id)
-		if it.options != nil {
-			rows = append(append(rows, ','), it.options...)
+	rows := make([][]any, len(items))
+	for i, it := range items {
+		payload, err := json.Marshal(it.Payload)
+		if err != nil {
+			return fmt.Errorf("regent: encoding the message: %w", err)
 		}
-		rows = append(rows, "],"...)
+		// As a string, the payload keeps its bytes, and may hold the \u0000 that jsonb refuses.
+		rows[i] = []any{it.Queue, it.Partition, string(payload), it.ID, it.itemOptions}
 	}
-	rows[len(rows)-1] = ']'
-	query, args := pushSQL, []any{string(rows)}
-	tenant, err := q.client.describeTenant(ctx)
+	array, err := json.Marshal(rows)
 	if err != nil {
-		return err
+		return fmt.Errorf("regent: encoding the message: %w", err)
 	}
-	if tenant != "" {
-		query, args = query+tenantSQL, append(args, tenant)
+	query, args := pushSQL, []any{string(array)}
+	if q.client.tenant != "" {
+		query, args = query+tenantSQL, append(args, q.client.tenant)
 	}
 	if err := tx.exec(ctx, query, args...); err != nil {
 		return fmt.Errorf("regent: push in a transaction: %w", err)
@@ -114,20 +103,19 @@ func AckBatch[T any](ctx context.Context, tx Tx, jobs []*Job[T]) error {
 			return errors.New("regent: only jobs that a worker has passed to one call of a handler can be acknowledged")
 		}
 	}
-	err := c.beginAck(deliveries)
-	runs := err == nil
-	if runs {
+	err := c.stage(deliveries)
+	if err == nil {
 		err = ackInTx(ctx, tx, deliveries)
 	}
-	c.endAck(deliveries, runs, err)
+	c.recordAck(deliveries, newFailure(err))
 	return err
 }
 
 func ackInTx(ctx context.Context, tx Tx, jobs []*delivery) error {
 	var leases, partitions, offsets []string
 	for _, d := range jobs {
-		leases, partitions = append(leases, d.lane.lease.id), append(partitions, unquote(d.partitionID))
-		offsets = append(offsets, strconv.FormatInt(d.offset, 10))
+		leases, partitions = append(leases, d.lane.lease.id), append(partitions, d.PartitionID)
+		offsets = append(offsets, strconv.FormatInt(d.Offset, 10))
 	}
 	query := ackBatchSQL
 	if len(jobs) == 1 {
@@ -149,17 +137,9 @@ type sqlError interface {
 }
 
 // describeTenant returns the argument of queen.require_tenant, or "" if the client names no tenant.
-// A client serves one tenant, so later pushes do not depend on the token function.
-func (c *Client) describeTenant(ctx context.Context) (string, error) {
-	if known := c.tenant.Load(); known != nil {
-		return *known, nil
-	}
-	token, err := c.transport.token(ctx)
-	if err != nil {
-		return "", fmt.Errorf("regent: TokenFunc: %w", err)
-	}
+func describeTenant(config Config) string {
 	var claims map[string]any
-	if parts := strings.Split(token, "."); len(parts) == 3 {
+	if parts := strings.Split(config.Token, "."); len(parts) == 3 {
 		// A gateway may use tokens of another format, which then name no tenant.
 		payload, _ := base64.RawURLEncoding.DecodeString(strings.TrimRight(parts[1], "="))
 		_ = json.Unmarshal(payload, &claims)
@@ -167,14 +147,13 @@ func (c *Client) describeTenant(ctx context.Context) (string, error) {
 	named := struct {
 		Tenant string            `json:"tenant,omitempty"`
 		Claims map[string]string `json:"claims"`
-	}{c.transport.Header.Get("X-Queen-Tenant"), map[string]string{}}
+	}{config.Header.Get("X-Queen-Tenant"), map[string]string{}}
 	collectUUIDs(named.Claims, "", claims)
-	var description []byte
-	if named.Tenant != "" || len(named.Claims) > 0 {
-		description, _ = json.Marshal(named) // Strings cannot fail.
+	if named.Tenant == "" && len(named.Claims) == 0 {
+		return ""
 	}
-	c.tenant.Store(new(string(description)))
-	return string(description), nil
+	description, _ := json.Marshal(named) // Strings cannot fail.
+	return string(description)
 }
 
 var uuidPattern = regexp.MustCompile(`^[[:xdigit:]]{8}(-[[:xdigit:]]{4}){3}-[[:xdigit:]]{12}$`)

@@ -6,8 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"reflect"
-	"slices"
+	"maps"
 	"time"
 )
 
@@ -35,19 +34,11 @@ type WorkOptions struct {
 	Lease time.Duration
 	// ShutdownTimeout is how long running handlers may go on after the worker's context has ended. The default is 25 seconds.
 	ShutdownTimeout time.Duration
-	// RetryDelays are the waits before retries if the queue has no retryDelay. The last one repeats.
-	// The default is 2 seconds, and then five times as long each time. A single 0 retries immediately.
-	RetryDelays []time.Duration
-	// MaxDeliveries makes a job a dead letter when its lease has expired this often, unless the queue has its own limit.
-	// The default is 5. A negative number means never.
-	MaxDeliveries int
 
 	// BatchSize is the most jobs in one call of a batch handler. The default is 100.
 	BatchSize int
 	// BatchWait is how long the worker holds a job while it waits for the batch to fill.
 	BatchWait time.Duration
-	// NoHalving fails all jobs of a batch whose handler returns an error.
-	NoHalving bool
 }
 
 // A Job is a message in one call of a handler. A test can build one from its exported fields.
@@ -90,15 +81,14 @@ func (j *Job[T]) Fail(err error) {
 // Work outlasts outages. If the broker refuses it, as for an invalid token, it drains in the same way and returns the error.
 func (q *Queue[T]) Work(ctx context.Context, handler func(context.Context, *Job[T]) error, options *WorkOptions) error {
 	o := orZero(options)
-	if o.BatchSize != 0 || o.BatchWait != 0 || o.NoHalving {
-		return errors.New("regent: BatchSize, BatchWait and NoHalving need WorkBatch")
+	if o.BatchSize != 0 || o.BatchWait != 0 {
+		return errors.New("regent: BatchSize and BatchWait need WorkBatch")
 	}
 	if handler == nil {
 		return errNoHandler
 	}
-	flat := flatStructOf(reflect.TypeFor[T]())
 	return q.client.work(ctx, q.name, o, func(ctx context.Context, c *call) error {
-		job, err := q.decode(flat, c, c.jobs[0])
+		job, err := q.decode(c, c.jobs[0])
 		if err != nil {
 			return err
 		}
@@ -116,7 +106,6 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 	if handler == nil {
 		return errNoHandler
 	}
-	flat := flatStructOf(reflect.TypeFor[T]())
 	return q.client.work(ctx, q.name, o, func(ctx context.Context, c *call) error {
 		jobs := make([]*Job[T], 0, len(c.jobs))
 		var broken *lane
@@ -124,7 +113,7 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 			if d.lane == broken {
 				continue
 			}
-			if job, err := q.decode(flat, c, d); err != nil {
+			if job, err := q.decode(c, d); err != nil {
 				broken = d.lane
 				c.fail(d, newFailure(err))
 			} else {
@@ -141,25 +130,22 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 var errNoHandler = errors.New("regent: the handler is nil")
 
 // decode builds a new Job for each call, because a handler may change what it receives.
-func (q *Queue[T]) decode(flat flatStruct, c *call, d *delivery) (*Job[T], error) {
+func (q *Queue[T]) decode(c *call, d *delivery) (*Job[T], error) {
 	job := &Job[T]{
-		Queue: q.name, Partition: d.partition, Attempt: d.attempt, Failures: d.failures, LastAttempt: d.isLastAttempt(),
-		DeadLettersBefore: d.deadLettersBefore, delivery: d, call: c,
+		ID: cmp.Or(d.Headers[originalIDHeader], d.ID), Queue: q.name, Partition: d.Partition, Headers: maps.Clone(d.Headers),
+		CreatedAt: d.CreatedAt, Attempt: d.Attempt, Failures: d.Failures, LastAttempt: d.isLastAttempt(),
+		DeadLettersBefore: orZero(d.DeadLettersBefore), delivery: d, call: c,
 	}
-	err := errors.Join(unmarshal(flat, d.data, &job.Data), job.CreatedAt.UnmarshalJSON(d.createdAt))
-	if err == nil && d.headers != nil {
-		err = json.Unmarshal(d.headers, &job.Headers)
-		// A handler that passes the headers on must not make other jobs wait.
-		delete(job.Headers, waitHeader)
-	}
-	if err != nil {
+	// A handler that passes the headers on must not make other jobs wait.
+	delete(job.Headers, waitHeader)
+	if err := json.Unmarshal(d.Data, &job.Data); err != nil {
 		return nil, fmt.Errorf("decoding the job: %w", err)
 	}
-	job.ID = cmp.Or(job.Headers[originalIDHeader], unquote(d.id))
 	return job, nil
 }
 
-func (o *WorkOptions) check() error {
+// complete checks the options, and fills in their defaults.
+func (o *WorkOptions) complete() error {
 	switch {
 	case o.Concurrency < 0 || o.ShutdownTimeout < 0 || o.BatchWait < 0:
 		return errors.New("regent: Concurrency, ShutdownTimeout and BatchWait must not be negative")
@@ -167,24 +153,13 @@ func (o *WorkOptions) check() error {
 		return fmt.Errorf("regent: Lease must be a whole number of seconds, not %v", o.Lease)
 	case o.BatchSize < 0 || o.BatchSize > 10_000:
 		return fmt.Errorf("regent: BatchSize must be from 1 to 10000, not %d", o.BatchSize)
-	case slices.ContainsFunc(o.RetryDelays, func(d time.Duration) bool { return d < 0 || d > maxDelay }):
-		return errors.New("regent: each of RetryDelays must be from 0 to 30 days")
 	case o.Start != "" && o.Start != StartAll && o.Start != StartNew:
 		return fmt.Errorf("regent: Start must be StartAll or StartNew, not %q", o.Start)
 	case o.Start == StartNew && o.Group == "":
 		return errors.New("regent: StartNew needs a Group")
 	}
-	return nil
-}
-
-func (o *WorkOptions) setDefaults() {
 	o.Group = cmp.Or(o.Group, defaultGroup)
 	o.Concurrency = cmp.Or(o.Concurrency, 1)
 	o.ShutdownTimeout = cmp.Or(o.ShutdownTimeout, 25*time.Second)
-	o.MaxDeliveries = max(cmp.Or(o.MaxDeliveries, 5), 0)
-	if o.RetryDelays = slices.Clone(o.RetryDelays); len(o.RetryDelays) == 0 {
-		for d := 2 * time.Second; d < 5*maxDelay; d *= 5 {
-			o.RetryDelays = append(o.RetryDelays, min(d, maxDelay))
-		}
-	}
+	return nil
 }

@@ -1,6 +1,7 @@
 package regent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -27,16 +28,16 @@ const (
 // Methods need mu to be held, unless their comment says that they take it.
 type worker struct {
 	WorkOptions
-	transport *transport
-	log       *slog.Logger
-	queue     string
-	handle    func(context.Context, *call) error
-	values    context.Context // the caller's context, without its end
-	stopping  context.Context // ends when the worker begins to drain
-	stop      context.CancelFunc
-	alive     context.Context // ends when the worker has drained
-	helpers   sync.WaitGroup
-	changed   chan struct{} // wakes the caller's goroutine
+	client   *Client
+	log      *slog.Logger
+	handle   func(context.Context, *call) error
+	values   context.Context // the caller's context, without its end
+	stopping context.Context // ends when the worker begins to drain
+	stop     context.CancelFunc
+	alive    context.Context // ends when the worker has drained
+	helpers  sync.WaitGroup
+	changed  chan struct{} // wakes the caller's goroutine
+	popBytes int           // belongs to that goroutine
 
 	mu         sync.Mutex
 	err        error // what has stopped the worker
@@ -47,55 +48,54 @@ type worker struct {
 	active     map[laneKey]*lane // the ready and the running lanes
 	held       []*lane           // lanes whose key is still active, as after a lost lease
 	leases     map[*lease]struct{}
-	acks       ackQueue
+	leaseTime  time.Duration // as the latest pop has granted it
+	renewedAt  time.Time
 	batchTimer *time.Timer
 	truncated  bool          // no further jobs can join the waiting batch
 	unordered  bool          // as of the latest pop
 	meanTime   time.Duration // of recent calls of the handler
 	recentJobs int           // a decaying count of finished jobs
 	backoff    time.Duration // the next pause after a job of a batch has failed alone
-	tickedAt   time.Time
-	frozen     time.Duration // the longest gap between ticks since the latest pop began
-	renewedAt  time.Time
+
+	acks                []ack // those that wait, in order
+	unconfirmed         int   // these include the acks that are being sent
+	ackAdded, ackUrgent chan struct{}
 }
 
 func (c *Client) work(ctx context.Context, queue string, o WorkOptions, handle func(context.Context, *call) error) error {
-	if err := o.check(); err != nil {
+	if err := o.complete(); err != nil {
 		return err
 	}
 	if queue == "" {
 		return errors.New("regent: a worker needs the name of a queue")
 	}
 	c.mu.Lock()
-	if c.closing.Err() != nil {
+	if c.working.Err() != nil {
 		c.mu.Unlock()
 		return ErrClosed
 	}
 	c.workers.Add(1)
 	c.mu.Unlock()
 	defer c.workers.Done()
-	suspects.join(1)
-	defer suspects.join(-1)
 
-	o.setDefaults()
 	w := &worker{
-		WorkOptions: o, transport: c.transport, log: c.transport.Logger.With("queue", queue, "group", o.Group), queue: queue, handle: handle,
-		values: context.WithoutCancel(ctx), changed: make(chan struct{}, 1), acks: ackQueue{added: make(chan struct{}, 1)},
+		WorkOptions: o, client: c, log: c.config.Logger.With("queue", queue, "group", o.Group), handle: handle, values: context.WithoutCancel(ctx),
+		changed: make(chan struct{}, 1), ackAdded: make(chan struct{}, 1), ackUrgent: make(chan struct{}, 1),
 		freeSlots: o.Concurrency, active: map[laneKey]*lane{}, leases: map[*lease]struct{}{},
-		meanTime: prefetchTime, backoff: minBatchBackoff, tickedAt: time.Now(),
+		leaseTime: cmp.Or(o.Lease, 30*time.Second), popBytes: firstPopBytes, meanTime: prefetchTime, backoff: minBatchBackoff,
 	}
 	w.stopping, w.stop = context.WithCancel(ctx)
 	defer w.stop()
-	defer context.AfterFunc(c.closing, func() {
+	defer context.AfterFunc(c.working, func() {
 		if ctx.Err() == nil {
 			w.report(ErrClosed)
 		}
 	})()
-	return w.run()
+	return w.run(queue)
 }
 
 // run takes mu.
-func (w *worker) run() error {
+func (w *worker) run(queue string) error {
 	var end context.CancelFunc
 	w.alive, end = context.WithCancel(w.values)
 	w.helpers.Go(w.sendAcks)
@@ -103,12 +103,13 @@ func (w *worker) run() error {
 	stoppedAt := make(chan time.Time, 1)
 	context.AfterFunc(w.stopping, func() { stoppedAt <- time.Now() })
 
-	w.report(w.poll())
+	w.report(w.poll(queue))
 	w.drain((<-stoppedAt).Add(w.ShutdownTimeout))
 	end()
 	w.helpers.Wait()
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.confirm(w.acks) // Slots may be waiting for their probes.
 	for l := range w.leases {
 		w.forget(l)
 	}
@@ -163,7 +164,6 @@ func (w *worker) drain(deadline time.Time) {
 	idle := func() bool { return len(w.active) == 0 }
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.acks.hurry()
 	w.evict(func(*lane) bool { return true })
 	if !until(deadline, idle) {
 		for _, l := range w.active {
@@ -179,7 +179,7 @@ func (w *worker) drain(deadline time.Time) {
 			}
 		}
 	}
-	if !until(time.Now().Add(max(time.Until(deadline), lastAcksGrace)), func() bool { return w.acks.unconfirmed == 0 }) {
+	if !until(time.Now().Add(max(time.Until(deadline), lastAcksGrace)), func() bool { return w.unconfirmed == 0 }) {
 		w.log.Warn("regent: stopped before all acks were confirmed, so some jobs may run again")
 	}
 }
@@ -188,7 +188,7 @@ func (w *worker) drain(deadline time.Time) {
 func (w *worker) demand() int {
 	perSlot := min(int(prefetchTime/max(w.meanTime, time.Microsecond)), maxPrefetch)
 	switch {
-	case w.acks.unconfirmed > 3*maxPrefetch:
+	case w.unconfirmed > 3*maxPrefetch:
 		return 0
 	case w.BatchSize == 0 && w.unordered:
 		ahead := min(perSlot*min(w.Concurrency, maxPrefetch), w.recentJobs, maxPrefetch)

@@ -42,6 +42,7 @@ func newStand(t *testing.T, options regent.QueueOptions) *stand {
 	s.must(err)
 	t.Cleanup(func() { s.must(errors.Join(s.client.Close(), s.db.Close())) })
 	s.queue = regent.NewQueue[int](s.client, s.name())
+	options.RetryDelay = time.Millisecond
 	s.must(s.queue.Declare(t.Context(), &options))
 	return s
 }
@@ -97,7 +98,7 @@ func (s *stand) work(o regent.WorkOptions, handler func(context.Context, []*job)
 		s.mu.Unlock()
 		return handler(ctx, jobs)
 	}
-	if o.Group, o.RetryDelays = "g", []time.Duration{0}; o.Lease == 0 {
+	if o.Group = "g"; o.Lease == 0 {
 		o.Lease = 10 * time.Minute // A job that waits for its lease to expire fails the test.
 	}
 	worker.Go(func() {

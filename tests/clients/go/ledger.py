@@ -37,7 +37,7 @@ def await_progress(case: Case) -> None:
 
 def ledger(case: Case) -> None:
     site = case.site
-    case.declare(retryLimit=1000)
+    case.declare(retryLimit=1000, retryDelay=20, maxDeliveries=1000)
     psql(case, "DROP TABLE IF EXISTS ledger; CREATE TABLE ledger (id serial, reader text, device text, number int)")
     urls = [site.second.url, site.first.url]
 

@@ -51,7 +51,6 @@ func ledgerWork(ctx context.Context) error {
 	queue := regent.NewQueue[entry](client, order.Queue)
 	options := &regent.WorkOptions{
 		Group: order.Group, Concurrency: order.Concurrency, Lease: seconds(order.Lease), BatchSize: order.Size,
-		RetryDelays: []time.Duration{20 * time.Millisecond}, MaxDeliveries: -1,
 	}
 	if order.Size > 0 {
 		return queue.WorkBatch(ctx, book, options)

@@ -85,8 +85,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	var err error
-	token := func(context.Context) (string, error) { return order.Token, nil }
-	client, err = regent.NewClient(&regent.Config{URLs: order.URLs, TokenFunc: token, Timeout: seconds(order.Timeout)})
+	client, err = regent.NewClient(&regent.Config{URLs: order.URLs, Token: order.Token, Timeout: seconds(order.Timeout)})
 	check(err)
 	command := commands[order.Command]
 	if command == nil {
