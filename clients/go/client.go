@@ -83,7 +83,7 @@ func NewClient(config *Config) (*Client, error) {
 		// Its own dialer restricts this transport to HTTP/1, where an attempt that times out also closes its connection, which may be dead.
 		c.http.Transport = &http.Transport{
 			Proxy: http.ProxyFromEnvironment, DialContext: (&net.Dialer{Timeout: 5 * time.Second}).DialContext, DisableCompression: true,
-			TLSHandshakeTimeout: 10 * time.Second, MaxIdleConnsPerHost: 1024, IdleConnTimeout: 5 * time.Second,
+			TLSHandshakeTimeout: 10 * time.Second, ExpectContinueTimeout: 5 * time.Second, MaxIdleConnsPerHost: 1024, IdleConnTimeout: 5 * time.Second,
 		}
 	}
 	c.working, c.stopWorkers = context.WithCancel(context.Background())

@@ -345,8 +345,27 @@ func TestBadInputIsRefusedWithoutARequest(t *testing.T) {
 			_, err := q.Push(t.Context(), 1, &o)
 			expect(t, fmt.Sprintf("%+v is refused", o), err != nil, true)
 		}
+		for _, name := range []string{"", "\xff"} {
+			_, err := regent.NewQueue[int](client, name).Push(t.Context(), 1, nil)
+			expect(t, fmt.Sprintf("the queue %q is refused", name), err != nil, true)
+		}
 		_, err := regent.NewQueue[float64](client, "q").Push(t.Context(), math.NaN(), nil)
 		expect(t, "NaN is refused", err != nil, true)
 		expect(t, "requests", s.count("/"), 0)
 	})
+}
+
+func TestAnOversizedPushIsNoOutage(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Expect") == "" {
+			panic(http.ErrAbortHandler) // The response is lost when the connection closes during the upload.
+		}
+		w.WriteHeader(http.StatusRequestEntityTooLarge)
+	}))
+	defer server.Close()
+	client, err := regent.NewClient(&regent.Config{URLs: []string{server.URL}})
+	expect(t, "NewClient", err, nil)
+	defer client.Close()
+	_, err = regent.NewQueue[string](client, "q").Push(t.Context(), strings.Repeat("x", 2<<20), nil)
+	expect(t, "Push", err, regent.ErrTooLarge)
 }

@@ -72,7 +72,7 @@ func newItems[T any](queue string, messages []Message[T]) ([]item, error) {
 			items[i].DeliverAt = new(o.RunAt.UTC())
 		}
 	}
-	return items, nil
+	return items, checkName(queue)
 }
 
 func (o PushOptions) headers() map[string]string {

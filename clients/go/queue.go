@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"strings"
 	"time"
+	"unicode/utf8"
 )
 
 // A Queue pushes and works on messages whose payload is a T in JSON.
@@ -19,6 +20,14 @@ type Queue[T any] struct {
 // NewQueue names a queue. The broker creates it at its first use.
 func NewQueue[T any](client *Client, name string) *Queue[T] {
 	return &Queue[T]{client: client, name: name}
+}
+
+// checkName refuses the names under which the broker would store messages that no worker can ask for.
+func checkName(queue string) error {
+	if queue == "" || !utf8.ValidString(queue) {
+		return fmt.Errorf("regent: %q is not the name of a queue", queue)
+	}
+	return nil
 }
 
 // QueueOptions are the options of [Queue.Declare]. A zero field keeps the queue's present value.

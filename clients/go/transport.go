@@ -110,6 +110,10 @@ func (c *Client) attempt(ctx context.Context, broker string, r request, timeout 
 		return cmp.Or(errors.Unwrap(err), err) // The outer error has the URL with its password.
 	}
 	req.Header, req.Host = c.config.Header.Clone(), cmp.Or(c.config.Header.Get("Host"), req.Host)
+	if len(r.body) > 4*maxRequestBytes {
+		// A server that refuses a body for its size also closes the connection, which would look like an outage.
+		req.Header.Set("Expect", "100-continue")
+	}
 	name := r.method + " " + req.URL.Scheme + "://" + req.URL.Host + req.URL.Path
 	response, err := c.http.Do(req)
 	if err != nil {

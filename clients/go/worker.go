@@ -63,11 +63,8 @@ type worker struct {
 }
 
 func (c *Client) work(ctx context.Context, queue string, o WorkOptions, handle func(context.Context, *call) error) error {
-	if err := o.complete(); err != nil {
+	if err := cmp.Or(checkName(queue), o.complete()); err != nil {
 		return err
-	}
-	if queue == "" {
-		return errors.New("regent: a worker needs the name of a queue")
 	}
 	c.mu.Lock()
 	if c.working.Err() != nil {
