@@ -9,7 +9,6 @@ import (
 	"math"
 	"net/http"
 	"net/url"
-	"slices"
 	"time"
 )
 
@@ -28,14 +27,14 @@ const (
 
 // popped is the response to a pop. The tags spare encoding/json a search that ignores case.
 type popped struct {
-	LeaseID      string      `json:"leaseId"`
-	LeaseSeconds int         `json:"leaseSeconds"`
-	RetryLimit   *int        `json:"retryLimit"` // nil from a broker that is too old
-	Ordered      bool        `json:"ordered"`
-	AcksMayWait  bool        `json:"acksMayWait"`
-	Truncated    bool        `json:"truncated"`
-	Conflation   bool        `json:"conflation"`
-	Messages     []*delivery `json:"messages"`
+	LeaseID      string `json:"leaseId"`
+	LeaseSeconds int    `json:"leaseSeconds"`
+	RetryLimit   *int   `json:"retryLimit"` // nil from a broker that is too old
+	Ordered      bool   `json:"ordered"`
+	AcksMayWait  bool   `json:"acksMayWait"`
+	Truncated    bool   `json:"truncated"`
+	Conflation   bool   `json:"conflation"`
+	messages     []*delivery
 }
 
 // A delivery is a message as a pop returns it. Its unexported fields belong to the worker's mutex.
@@ -44,7 +43,6 @@ type delivery struct {
 	Partition         string            `json:"partition"`
 	PartitionID       string            `json:"partitionId"`
 	Offset            int64             `json:"offset"`
-	Data              json.RawMessage   `json:"data"`
 	Headers           map[string]string `json:"headers"`
 	CreatedAt         time.Time         `json:"createdAt"`
 	Attempt           int               `json:"attempt"`
@@ -52,12 +50,37 @@ type delivery struct {
 	DeadLettersBefore *int              `json:"deadLettersBefore"` // only for a job that waits for earlier ones
 	Suspect           *bool             `json:"suspect"`
 
-	lane  *lane
-	index int // in lane.jobs
+	payload any // a pointer to the queue's type, or a *rawPayload
+	lane    *lane
+	index   int // in lane.jobs
 
 	staged    bool     // the handler has sent an ack in its own transaction, which may have rolled back
 	ackErr    *failure // of the latest such ack
 	committed bool     // the broker has confirmed that ack
+}
+
+// A rawPayload has yet to be decoded. It is a type of its own, because a queue's type can be json.RawMessage.
+type rawPayload struct{ json.RawMessage }
+
+// parsePopped decodes a response together with its payloads, which is much cheaper than decoding each of them afterwards.
+func parsePopped[T any](body []byte) (response popped, ok bool) {
+	defer func() { _ = recover() }() // A type's own UnmarshalJSON may panic, and a message may be null.
+	type message struct {
+		delivery
+		Data T `json:"data"`
+	}
+	var all struct {
+		popped
+		Messages []*message `json:"messages"`
+	}
+	if json.Unmarshal(body, &all) != nil || all.Messages == nil {
+		return popped{}, false
+	}
+	all.messages = make([]*delivery, len(all.Messages))
+	for i, m := range all.Messages {
+		m.payload, all.messages[i] = &m.Data, &m.delivery
+	}
+	return all.popped, true
 }
 
 func (d *delivery) isLastAttempt() bool { return d.Failures >= d.lane.lease.retryLimit }
@@ -116,11 +139,15 @@ func (w *worker) pop(path string, size int) error {
 			sentAt = time.Now()
 			return fmt.Sprintf("&timeout=%d&batch=%d&partitions=%[2]d&maxBytes=%d", wait.Milliseconds(), size, w.popBytes)
 		},
-		parse: func(body []byte) bool {
-			if response = (popped{}); time.Since(sentAt) < wait/3 {
+		parse: func(body []byte) (ok bool) {
+			if time.Since(sentAt) < wait/3 {
 				w.popBytes = max(w.popBytes, 2*len(body))
 			}
-			return len(body) == 0 || json.Unmarshal(body, &response) == nil && response.Messages != nil && !slices.Contains(response.Messages, nil)
+			if response, ok = w.parse(body); !ok {
+				// A payload that does not fit its type must fail only its own job.
+				response, ok = parsePopped[rawPayload](body)
+			}
+			return ok || len(body) == 0
 		},
 	})
 	switch {
@@ -128,17 +155,17 @@ func (w *worker) pop(path string, size int) error {
 		return err
 	case response.Conflation:
 		w.report(fmt.Errorf("regent: group %s skips all but the newest job of a partition, so use another group", w.Group))
-	case len(response.Messages) > 0 && response.RetryLimit == nil:
+	case len(response.messages) > 0 && response.RetryLimit == nil:
 		w.report(errors.New("regent: the broker is too old: this client needs Regent 0.7.0 or newer to run a worker"))
-	case len(response.Messages) == 0 && time.Since(sentAt) < wait/2:
+	case len(response.messages) == 0 && time.Since(sentAt) < wait/2:
 		sleep(w.stopping, emptyPopPause)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if len(response.Messages) < size {
+	if len(response.messages) < size {
 		w.recentJobs /= 2
 	}
-	if len(response.Messages) > 0 {
+	if len(response.messages) > 0 {
 		w.accept(response, sentAt)
 	}
 	return nil
@@ -155,7 +182,7 @@ func (w *worker) accept(response popped, sentAt time.Time) {
 		receivedAt: time.Now(),
 	}
 	leased.extend(sentAt, w.leaseTime)
-	lanes := leased.split(response.Messages)
+	lanes := leased.split(response.messages)
 	leased.users, w.leases[leased] = len(lanes), struct{}{}
 	isLate := leased.receivedAt.After(leased.expiresAt)
 	if isLate {
@@ -166,13 +193,20 @@ func (w *worker) accept(response popped, sentAt time.Time) {
 		switch {
 		case isLate || w.stopping.Err() != nil:
 			w.handBack(l)
-		case len(response.Messages) == 1 && l.jobs[0].isSuspect() && !suspects.admit(w, leased):
+		case len(response.messages) == 1 && l.jobs[0].isSuspect() && !suspects.admit(w, leased):
 			w.nack(l, &failure{status: retry, delay: suspectDelay})
 		default:
 			w.enqueue(l)
 		}
 	}
 	w.dispatch()
+	if w.BatchWait > 0 {
+		time.AfterFunc(w.BatchWait, func() {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			w.dispatch()
+		})
+	}
 }
 
 func (leased *lease) split(messages []*delivery) (lanes []*lane) {

@@ -40,7 +40,7 @@ func (q *Queue[T]) PushMany(ctx context.Context, messages []Message[T]) ([]PushR
 	if len(messages) == 0 {
 		return nil, nil
 	}
-	p, err := q.start(ctx, messages)
+	p, err := q.start(ctx, messages, false)
 	if err != nil {
 		return nil, err
 	}
@@ -55,10 +55,10 @@ func (q *Queue[T]) PushMany(ctx context.Context, messages []Message[T]) ([]PushR
 // It blocks only while [Config.MaxWaitingBytes] are waiting, and ctx applies only to that wait.
 // The message is not safe until [Pending.Wait] has succeeded. A failure is also logged.
 func (q *Queue[T]) PushAsync(ctx context.Context, data T, options *PushOptions) (*Pending, error) {
-	return q.start(ctx, []Message[T]{{data, orZero(options)}})
+	return q.start(ctx, []Message[T]{{data, orZero(options)}}, true)
 }
 
-func (q *Queue[T]) start(ctx context.Context, messages []Message[T]) (*Pending, error) {
+func (q *Queue[T]) start(ctx context.Context, messages []Message[T], async bool) (*Pending, error) {
 	items, err := newItems(q.name, messages)
 	if err != nil {
 		return nil, err
@@ -67,7 +67,7 @@ func (q *Queue[T]) start(ctx context.Context, messages []Message[T]) (*Pending, 
 	if err != nil {
 		return nil, fmt.Errorf("regent: encoding the message: %w", err)
 	}
-	p := &Pending{done: make(chan struct{}), results: make([]PushResult, len(items)), items: array[1 : len(array)-1]}
+	p := &Pending{async: async, done: make(chan struct{}), results: make([]PushResult, len(items)), items: array[1 : len(array)-1]}
 	for i := range items {
 		p.results[i].ID = items[i].ID
 	}
@@ -79,7 +79,8 @@ func (q *Queue[T]) start(ctx context.Context, messages []Message[T]) (*Pending, 
 
 // A Pending is a push that is on its way.
 type Pending struct {
-	done chan struct{}
+	async bool // its caller may never look at the outcome
+	done  chan struct{}
 	// The statuses and err belong to the sender until done is closed.
 	results []PushResult
 	err     error

@@ -1,7 +1,6 @@
 package regent
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -100,14 +99,15 @@ func (c *Client) sendLine(queue string, l *line) {
 		}
 		// Callers that push again as soon as they have their result end the wait, so only a stream of independent pushes is delayed.
 		l.expected, l.gathered = len(pushes), make(chan struct{}, 1)
+		unwatched := slices.ContainsFunc(pushes, func(p *Pending) bool { return p.async && p.err != nil })
 		err := l.finish(len(pushes))
 		if c.flushing {
 			c.flushErr = cmp.Or(c.flushErr, err)
 		}
 		gathers := crowded >= crowdedRequests && !c.fillsRequest(l) && !c.flushing
 		c.mu.Unlock()
-		if err != nil {
-			c.config.Logger.Warn("regent: pushes failed", "queue", queue, "error", err)
+		if unwatched {
+			c.config.Logger.Error("regent: pushes failed", "queue", queue, "error", err)
 		}
 		if gathers {
 			select {
@@ -149,16 +149,18 @@ func (c *Client) send(pushes []*Pending) error {
 	if len(pushes) == 0 {
 		return nil
 	}
-	items, count := make([][]byte, len(pushes)), 0
-	for i, p := range pushes {
-		items[i], count = p.items, count+len(p.results)
+	size, count := 16, 0
+	for _, p := range pushes {
+		size, count = size+len(p.items)+1, count+len(p.results)
 	}
+	body := append(make([]byte, 0, size), `{"items":[`...)
+	for _, p := range pushes {
+		body = append(append(body, p.items...), ',')
+	}
+	body = append(body[:len(body)-1], "]}"...)
 	replies := make([]pushReply, 0, count)
-	err := c.do(c.sending, request{
-		method: http.MethodPost, path: "/api/v1/push", purpose: forPush,
-		body:  slices.Concat([]byte(`{"items":[`), bytes.Join(items, []byte(",")), []byte("]}")),
-		parse: func(body []byte) bool { return parseList(body, &replies, count) },
-	})
+	parse := func(body []byte) bool { return parseList(body, &replies, count) }
+	err := c.do(c.sending, request{method: http.MethodPost, path: "/api/v1/push", body: body, purpose: forPush, parse: parse})
 	switch status := statusOf(err); {
 	case err == nil:
 		for _, p := range pushes {

@@ -87,13 +87,7 @@ func (q *Queue[T]) Work(ctx context.Context, handler func(context.Context, *Job[
 	if handler == nil {
 		return errNoHandler
 	}
-	return q.client.work(ctx, q.name, o, func(ctx context.Context, c *call) error {
-		job, err := q.decode(c, c.jobs[0])
-		if err != nil {
-			return err
-		}
-		return handler(ctx, job)
-	})
+	return q.work(ctx, o, func(ctx context.Context, jobs []*Job[T]) error { return handler(ctx, jobs[0]) })
 }
 
 // WorkBatch is like [Queue.Work], but the handler receives several jobs, with those of each partition in order.
@@ -106,7 +100,16 @@ func (q *Queue[T]) WorkBatch(ctx context.Context, handler func(context.Context, 
 	if handler == nil {
 		return errNoHandler
 	}
-	return q.client.work(ctx, q.name, o, func(ctx context.Context, c *call) error {
+	return q.work(ctx, o, handler)
+}
+
+func (q *Queue[T]) work(ctx context.Context, o WorkOptions, handler func(context.Context, []*Job[T]) error) error {
+	parse := parsePopped[T]
+	if o.BatchSize > 0 {
+		// Each half of a batch needs a fresh copy of its payloads.
+		parse = parsePopped[rawPayload]
+	}
+	return q.client.work(ctx, q.name, o, parse, func(ctx context.Context, c *call) error {
 		jobs := make([]*Job[T], 0, len(c.jobs))
 		var broken *lane
 		for _, d := range c.jobs {
@@ -138,7 +141,9 @@ func (q *Queue[T]) decode(c *call, d *delivery) (*Job[T], error) {
 	}
 	// A handler that passes the headers on must not make other jobs wait.
 	delete(job.Headers, waitHeader)
-	if err := json.Unmarshal(d.Data, &job.Data); err != nil {
+	if raw, ok := d.payload.(*rawPayload); !ok {
+		job.Data = *d.payload.(*T)
+	} else if err := json.Unmarshal(raw.RawMessage, &job.Data); err != nil {
 		return nil, fmt.Errorf("decoding the job: %w", err)
 	}
 	return job, nil

@@ -30,6 +30,7 @@ type worker struct {
 	WorkOptions
 	client   *Client
 	log      *slog.Logger
+	parse    func(body []byte) (popped, bool)
 	handle   func(context.Context, *call) error
 	values   context.Context // the caller's context, without its end
 	stopping context.Context // ends when the worker begins to drain
@@ -50,7 +51,6 @@ type worker struct {
 	leases     map[*lease]struct{}
 	leaseTime  time.Duration // as the latest pop has granted it
 	renewedAt  time.Time
-	batchTimer *time.Timer
 	truncated  bool          // no further jobs can join the waiting batch
 	unordered  bool          // as of the latest pop
 	meanTime   time.Duration // of recent calls of the handler
@@ -62,7 +62,7 @@ type worker struct {
 	ackAdded, ackUrgent chan struct{}
 }
 
-func (c *Client) work(ctx context.Context, queue string, o WorkOptions, handle func(context.Context, *call) error) error {
+func (c *Client) work(ctx context.Context, queue string, o WorkOptions, parse func([]byte) (popped, bool), handle func(context.Context, *call) error) error {
 	if err := cmp.Or(checkName(queue), o.complete()); err != nil {
 		return err
 	}
@@ -76,8 +76,8 @@ func (c *Client) work(ctx context.Context, queue string, o WorkOptions, handle f
 	defer c.workers.Done()
 
 	w := &worker{
-		WorkOptions: o, client: c, log: c.config.Logger.With("queue", queue, "group", o.Group), handle: handle, values: context.WithoutCancel(ctx),
-		changed: make(chan struct{}, 1), ackAdded: make(chan struct{}, 1), ackUrgent: make(chan struct{}, 1),
+		WorkOptions: o, client: c, log: c.config.Logger.With("queue", queue, "group", o.Group), parse: parse, handle: handle,
+		values: context.WithoutCancel(ctx), changed: make(chan struct{}, 1), ackAdded: make(chan struct{}, 1), ackUrgent: make(chan struct{}, 1),
 		freeSlots: o.Concurrency, active: map[laneKey]*lane{}, leases: map[*lease]struct{}{},
 		leaseTime: cmp.Or(o.Lease, 30*time.Second), popBytes: firstPopBytes, meanTime: prefetchTime, backoff: minBatchBackoff,
 	}
@@ -231,7 +231,7 @@ func (w *worker) dispatch() {
 	}
 }
 
-// take returns the next lane, or the lanes of the next batch. If that batch should wait for more jobs, it sets the timer.
+// take returns the next lane, or the lanes of the next batch. It returns nil if that batch should wait for more jobs.
 func (w *worker) take() []*lane {
 	if len(w.ready) == 0 || w.stopping.Err() != nil {
 		return nil
@@ -240,8 +240,7 @@ func (w *worker) take() []*lane {
 	n, jobs := 1, len(first.jobs)
 	// A job that has failed before runs alone, so that it cannot use up the retries of others.
 	if w.BatchSize > 0 && !first.isRetry() {
-		if wait := w.BatchWait - time.Since(first.lease.receivedAt); wait > 0 && w.readyJobs < w.BatchSize && !w.truncated {
-			w.dispatchAfter(wait)
+		if time.Since(first.lease.receivedAt) < w.BatchWait && w.readyJobs < w.BatchSize && !w.truncated {
 			return nil
 		}
 		for ; n < len(w.ready) && jobs+len(w.ready[n].jobs) <= w.BatchSize; n++ {
@@ -255,17 +254,6 @@ func (w *worker) take() []*lane {
 		notify(w.changed)
 	}
 	return lanes
-}
-
-func (w *worker) dispatchAfter(wait time.Duration) {
-	if w.batchTimer != nil {
-		w.batchTimer.Stop()
-	}
-	w.batchTimer = time.AfterFunc(wait, func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		w.dispatch()
-	})
 }
 
 // evict hands back the waiting lanes that match.

@@ -4,6 +4,7 @@ package suite
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -190,6 +191,45 @@ func TestABadPayloadOrFailAffectsOneJob(t *testing.T) {
 		letters := s.deadLetters()
 		s.expect("dead letters", []any{len(letters), letters["3"], strings.Contains(letters["text"], "cannot unmarshal")}, "[2 wrapped: DeadLetter: bad true]")
 		s.expect("runs", []int{s.runs(0), s.runs(2), s.runs(3)}, []int{1, 1, 1})
+	})
+}
+
+type touchy int
+
+func (n *touchy) UnmarshalJSON(data []byte) error {
+	if string(data) == "1" {
+		panic("one")
+	}
+	return json.Unmarshal(data, (*int)(n))
+}
+
+func TestAPayloadThatCannotBeDecodedSparesTheRestOfItsPop(t *testing.T) {
+	s := newStand(t, regent.QueueOptions{Ordered: new(false), RetryLimit: new(0)})
+	s.push(1, "text", 3)
+	ctx, stop := context.WithTimeout(s.Context(), 2*time.Minute)
+	defer stop()
+	var received touchy
+	s.must(regent.NewQueue[touchy](s.client, s.name()).Work(ctx, func(_ context.Context, one *regent.Job[touchy]) error {
+		for received = one.Data; len(s.deadLetters()) < 2 && ctx.Err() == nil; {
+			time.Sleep(50 * time.Millisecond)
+		}
+		stop()
+		return nil
+	}, &regent.WorkOptions{Concurrency: 3}))
+	letters := s.deadLetters()
+	s.expect("outcomes", []any{received, letters["1"], strings.Contains(letters["text"], "cannot unmarshal")}, "[3 panic: one true]")
+}
+
+func TestAnIgnoredErrorOfAnAckCompletesNothing(t *testing.T) {
+	onBothKinds(t, func(s *stand, _ bool) {
+		s.push(0)
+		s.work(regent.WorkOptions{}, func(ctx context.Context, jobs []*job) error {
+			ended, cancel := context.WithCancel(ctx)
+			cancel()
+			_ = s.inTx(true, func(tx regent.Tx) error { return jobs[0].Ack(ended, tx) })
+			return nil
+		})
+		s.expect("dead letters", s.deadLetters(), "map[0:regent: ack in a transaction: context canceled]")
 	})
 }
 
