@@ -2,7 +2,6 @@ package regent
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -141,10 +140,12 @@ func (w *worker) deliver(acks []ack, budget time.Duration) error {
 		open[i], acks[i].verdict.Code = &acks[i], "retryable"
 	}
 	for began, attempt := time.Now(), 0; ; attempt++ {
-		body, _ := json.Marshal(map[string]any{"consumerGroup": w.Group, "acknowledgments": open}) // Numbers and strings cannot fail.
 		verdicts := make([]verdict, 0, len(open))
-		parse := func(body []byte) bool { return parseList(body, &verdicts, len(open)) }
-		err := w.client.do(w.alive, request{method: http.MethodPost, path: "/api/v1/ack/batch", body: body, purpose: forWork, budget: budget, parse: parse})
+		err := w.client.do(w.alive, request{
+			method: http.MethodPost, path: "/api/v1/ack/batch", purpose: forWork, budget: budget,
+			value: map[string]any{"consumerGroup": w.Group, "acknowledgments": open},
+			parse: func(body []byte) bool { return parseList(body, &verdicts, len(open)) },
+		})
 		if err != nil {
 			return err
 		}

@@ -206,7 +206,7 @@ func (w *worker) settle(c *call, f *failure) {
 		switch {
 		case l.released:
 		case c.interrupted && time.Now().After(l.lease.expiresAt):
-			// The broker may hold the lease a moment longer. A nack would then keep the loss from counting towards MaxDeliveries.
+			// The broker may hold the lease a moment longer. A nack would then keep the loss from counting towards maxDeliveries.
 			w.release(l)
 		case f != nil && l.next <= last && (l.next < l.end || c.interrupted):
 			w.nack(l, f)

@@ -155,14 +155,8 @@ func (c *Client) Request(ctx context.Context, method, path string, body, result 
 		return fmt.Errorf("regent: the path %q must start with a slash", path)
 	}
 	var response []byte
-	r := request{method: method, path: path, unrepeatable: method != http.MethodGet, timeout: c.config.Timeout}
+	r := request{method: method, path: path, value: body, unrepeatable: method != http.MethodGet, timeout: c.config.Timeout}
 	r.parse = func(data []byte) bool { response = slices.Clone(data); return true }
-	if body != nil {
-		var err error
-		if r.body, err = json.Marshal(body); err != nil {
-			return fmt.Errorf("regent: encoding the request: %w", err)
-		}
-	}
 	if err := c.do(ctx, r); err != nil || result == nil || len(response) == 0 {
 		return err
 	}

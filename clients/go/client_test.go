@@ -341,7 +341,7 @@ func TestBadInputIsRefusedWithoutARequest(t *testing.T) {
 		for _, o := range []regent.WorkOptions{{Lease: 30}, {Concurrency: -1}, {BatchSize: 5}, {Start: regent.StartNew}, {Start: "later"}} {
 			expect(t, fmt.Sprintf("%+v is refused", o), q.Work(t.Context(), succeed, &o) != nil, true)
 		}
-		for _, o := range []regent.PushOptions{{ID: "\xff"}, {Delay: 1, RunAt: time.Now()}} {
+		for _, o := range []regent.PushOptions{{ID: "\xff"}, {Partition: "\xff"}} {
 			_, err := q.Push(t.Context(), 1, &o)
 			expect(t, fmt.Sprintf("%+v is refused", o), err != nil, true)
 		}

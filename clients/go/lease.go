@@ -143,9 +143,8 @@ func (w *worker) renew(leases []*lease) {
 			Success       *bool
 			Ended, Locked []string
 		}
-		body, _ := json.Marshal(fields) // Numbers and strings cannot fail.
 		err := w.client.do(w.alive, request{
-			method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(ids[0]) + "/extend", body: body, purpose: forWork, budget: budget,
+			method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(ids[0]) + "/extend", value: fields, purpose: forWork, budget: budget,
 			parse: func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Success != nil },
 		})
 		if err != nil {

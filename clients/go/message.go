@@ -10,10 +10,7 @@ import (
 	"unicode/utf8"
 )
 
-const (
-	originalIDHeader = "queen-original-transaction-id"
-	waitHeader       = "queen-wait"
-)
+const originalIDHeader = "queen-original-transaction-id"
 
 // PushOptions are the options of one message.
 type PushOptions struct {
@@ -23,11 +20,8 @@ type PushOptions struct {
 	ID string
 	// Headers are delivered with the message. They are never encrypted.
 	Headers map[string]string
-	// Delay or RunAt holds the message back. It joins its partition when it is due.
+	// Delay holds the message back. It joins its partition when it is due.
 	Delay time.Duration
-	RunAt time.Time
-	// WaitForEarlier runs the job only when its group has finished all earlier jobs of its partition.
-	WaitForEarlier bool
 }
 
 // A Message is a payload with its options.
@@ -47,9 +41,8 @@ type item struct {
 
 // These are also the options of queen.push.
 type itemOptions struct {
-	Headers   map[string]string `json:"headers,omitempty"`
-	DelayMs   int64             `json:"delayMs,omitzero"`
-	DeliverAt *time.Time        `json:"deliverAt,omitzero"`
+	Headers map[string]string `json:"headers,omitempty"`
+	DelayMs int64             `json:"delayMs,omitzero"`
 }
 
 func newItems[T any](queue string, messages []Message[T]) ([]item, error) {
@@ -60,35 +53,18 @@ func newItems[T any](queue string, messages []Message[T]) ([]item, error) {
 		if !utf8.ValidString(o.ID) || !utf8.ValidString(o.Partition) {
 			return nil, errors.New("regent: ID and Partition must be valid UTF-8")
 		}
-		if o.Delay != 0 && !o.RunAt.IsZero() {
-			return nil, errors.New("regent: set either Delay or RunAt")
-		}
 		if o.ID == "" {
 			o.ID = newID()
 		}
-		// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
-		items[i] = item{queue, o.Partition, o.ID, &messages[i].Data, itemOptions{Headers: o.headers(), DelayMs: milliseconds(max(o.Delay, 0))}}
-		if !o.RunAt.IsZero() {
-			items[i].DeliverAt = new(o.RunAt.UTC())
+		headers := maps.Clone(o.Headers)
+		// The broker adds these and refuses them in a push, so a handler could not pass its job's headers on.
+		for _, name := range []string{originalIDHeader, "queen-only-group", "queen-send"} {
+			delete(headers, name)
 		}
+		// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
+		items[i] = item{queue, o.Partition, o.ID, &messages[i].Data, itemOptions{headers, milliseconds(max(o.Delay, 0))}}
 	}
 	return items, checkName(queue)
-}
-
-func (o PushOptions) headers() map[string]string {
-	if len(o.Headers) == 0 && !o.WaitForEarlier {
-		return nil
-	}
-	headers := map[string]string{}
-	maps.Copy(headers, o.Headers)
-	// The broker adds these and refuses them in a push, so a handler could not pass its job's headers on.
-	for _, name := range []string{originalIDHeader, "queen-only-group", "queen-send"} {
-		delete(headers, name)
-	}
-	if o.WaitForEarlier {
-		headers[waitHeader] = "earlier"
-	}
-	return headers
 }
 
 // newID returns a UUID of version 7, because the broker deduplicates IDs most cheaply if they contain their creation time.

@@ -51,18 +51,13 @@ type QueueOptions struct {
 
 // Declare creates the queue, or changes the given options. It is safe to call at every start.
 func (q *Queue[T]) Declare(ctx context.Context, options *QueueOptions) error {
-	body, err := json.Marshal(map[string]any{
-		"queue": q.name, "mode": "merge", "labelsFromName": true, "strict": true, "options": orZero(options).byName(),
-	})
-	if err != nil {
-		return fmt.Errorf("regent: encoding the queue's options: %w", err)
-	}
+	body := map[string]any{"queue": q.name, "mode": "merge", "labelsFromName": true, "strict": true, "options": orZero(options).byName()}
 	var reply struct {
 		Configured bool
 		Warnings   []string
 	}
 	parse := func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Configured }
-	if err := q.client.do(ctx, request{method: http.MethodPost, path: "/api/v1/configure", body: body, parse: parse}); err != nil {
+	if err := q.client.do(ctx, request{method: http.MethodPost, path: "/api/v1/configure", value: body, parse: parse}); err != nil {
 		return err
 	}
 	for _, warning := range reply.Warnings {

@@ -41,6 +41,7 @@ type request struct {
 	method, path string
 	query        func() string // called for each attempt
 	body         []byte
+	value        any // is encoded as the body
 	purpose      purpose
 	unrepeatable bool
 	budget       time.Duration // how long to retry; by default Config.Timeout
@@ -57,7 +58,12 @@ type transientError struct {
 }
 
 // do sends a request, with retries and failover.
-func (c *Client) do(ctx context.Context, r request) error {
+func (c *Client) do(ctx context.Context, r request) (err error) {
+	if r.value != nil {
+		if r.body, err = json.Marshal(r.value); err != nil {
+			return fmt.Errorf("regent: encoding the request: %w", err)
+		}
+	}
 	r.budget = cmp.Or(r.budget, c.config.Timeout)
 	r.timeout = cmp.Or(r.timeout, r.budget/2)
 	began, current := time.Now(), &c.current[r.purpose]
@@ -80,8 +86,8 @@ func (c *Client) do(ctx context.Context, r request) error {
 		}
 		left := r.budget - time.Since(began)
 		delay := transient.retryAfter + backoff/2 + rand.N(backoff/2)
-		if r.purpose == forWork {
-			// Jobs would run again if their ack or renewal waited as long as a proxy's maintenance page may ask.
+		if r.purpose == forWork && r.method != http.MethodGet {
+			// Jobs would run again if their ack or renewal waited as long as Retry-After may ask.
 			delay = min(delay, max(left/3, minBackoff), 5*time.Second)
 		}
 		if delay > left || r.unrepeatable && !transient.noEffect {
@@ -155,7 +161,11 @@ func refusal(name string, p purpose, response *http.Response, body []byte) error
 		return err
 	}
 	seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))
-	return &transientError{err, time.Duration(min(max(seconds, 0), 3600)) * time.Second, status == http.StatusTooManyRequests}
+	if p == forWork && !fromBroker {
+		// A proxy's maintenance page may announce hours, and be gone much sooner.
+		seconds = min(seconds, 5)
+	}
+	return &transientError{err, time.Duration(min(max(seconds, 0), 60)) * time.Second, status == http.StatusTooManyRequests}
 }
 
 // statusOf returns the HTTP status in an error, or 0.

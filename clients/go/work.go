@@ -54,7 +54,7 @@ type Job[T any] struct {
 	// Failures counts the job's earlier failures. LastAttempt is true if it has no retry left.
 	Failures    int
 	LastAttempt bool
-	// DeadLettersBefore counts the earlier dead letters of the partition, if the job was pushed with WaitForEarlier.
+	// DeadLettersBefore counts the earlier dead letters of the partition, if the job was pushed with the header queen-wait.
 	DeadLettersBefore int
 
 	delivery *delivery
@@ -140,7 +140,7 @@ func (q *Queue[T]) decode(c *call, d *delivery) (*Job[T], error) {
 		DeadLettersBefore: orZero(d.DeadLettersBefore), delivery: d, call: c,
 	}
 	// A handler that passes the headers on must not make other jobs wait.
-	delete(job.Headers, waitHeader)
+	delete(job.Headers, "queen-wait")
 	if raw, ok := d.payload.(*rawPayload); !ok {
 		job.Data = *d.payload.(*T)
 	} else if err := json.Unmarshal(raw.RawMessage, &job.Data); err != nil {

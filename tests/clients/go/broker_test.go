@@ -339,7 +339,7 @@ func TestDelaysAndRetentionReachTheBroker(t *testing.T) {
 	s.expect("options", []any{o["retentionEnabled"], o["completedRetentionSeconds"], o["dedupWindowSeconds"], o["leaseTime"]}, "[true 3600 60 90]")
 	s.expect("an unknown option is refused", s.queue.Declare(s.Context(), &regent.QueueOptions{Other: map[string]any{"retries": 1}}) != nil, true)
 
-	for _, later := range []regent.PushOptions{{Delay: time.Hour}, {RunAt: time.Now().Add(time.Hour)}} {
+	for _, later := range []regent.PushOptions{{Delay: time.Hour}, {Delay: time.Hour, Headers: map[string]string{"k": "v"}}} {
 		_, err := s.queue.Push(s.Context(), 1, &later)
 		s.must(errors.Join(err, s.inTx(true, func(tx regent.Tx) error { return s.queue.PushTx(s.Context(), tx, 1, &later) })))
 	}

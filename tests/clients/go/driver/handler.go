@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"maps"
 	"math"
 	"os"
 	"sync"
@@ -90,7 +91,7 @@ func forward(ctx context.Context, job *regent.Job[task], isRepeat bool) error {
 	case "relay":
 		messages = []message{
 			{Options: regent.PushOptions{ID: "plain", Headers: job.Headers}},
-			{Options: regent.PushOptions{ID: "waits", Headers: job.Headers, WaitForEarlier: true}},
+			{Options: regent.PushOptions{ID: "waits", Headers: waiting(job.Headers)}},
 		}
 	default:
 		id := job.ID + map[bool]string{false: "-first", true: "-second"}[isRepeat]
@@ -103,6 +104,13 @@ func forward(ctx context.Context, job *regent.Job[task], isRepeat bool) error {
 		}
 		return err
 	})
+}
+
+// waiting adds the header that makes a job wait for earlier ones.
+func waiting(headers map[string]string) map[string]string {
+	all := map[string]string{"queen-wait": "earlier"}
+	maps.Copy(all, headers)
+	return all
 }
 
 type execFunc func(query string, args ...any) error

@@ -125,7 +125,10 @@ func push(ctx context.Context) error {
 	queue := regent.NewQueue[json.RawMessage](client, order.Queue)
 	var pushes []*regent.Pending
 	for _, item := range order.Items {
-		options := regent.PushOptions{ID: item.ID, Partition: item.Partition, Headers: item.Headers, Delay: seconds(item.Delay), WaitForEarlier: item.Wait}
+		options := regent.PushOptions{ID: item.ID, Partition: item.Partition, Headers: item.Headers, Delay: seconds(item.Delay)}
+		if item.Wait {
+			options.Headers = waiting(item.Headers)
+		}
 		pending, err := queue.PushAsync(ctx, item.Data, &options)
 		if err != nil {
 			return err
