@@ -31,11 +31,11 @@ type Message[T any] struct {
 }
 
 // An item is a message as the push route accepts it.
-type item struct {
+type item[T any] struct {
 	Queue     string `json:"queue"`
 	Partition string `json:"partition"`
 	ID        string `json:"transactionId"`
-	Payload   any    `json:"payload"`
+	Payload   T      `json:"payload"`
 	itemOptions
 }
 
@@ -45,8 +45,8 @@ type itemOptions struct {
 	DelayMs int64             `json:"delayMs,omitzero"`
 }
 
-func newItems[T any](queue string, messages []Message[T]) ([]item, error) {
-	items := make([]item, len(messages))
+func newItems[T any](queue string, messages []Message[T]) ([]item[T], error) {
+	items := make([]item[T], len(messages))
 	for i := range messages {
 		o := messages[i].Options
 		// JSON would replace the invalid bytes, and different IDs would become duplicates.
@@ -61,8 +61,7 @@ func newItems[T any](queue string, messages []Message[T]) ([]item, error) {
 		for _, name := range []string{originalIDHeader, "queen-only-group", "queen-send"} {
 			delete(headers, name)
 		}
-		// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
-		items[i] = item{queue, o.Partition, o.ID, &messages[i].Data, itemOptions{headers, milliseconds(max(o.Delay, 0))}}
+		items[i] = item[T]{queue, o.Partition, o.ID, messages[i].Data, itemOptions{headers, milliseconds(max(o.Delay, 0))}}
 	}
 	return items, checkName(queue)
 }

@@ -209,7 +209,8 @@ func (w *worker) accept(response popped, sentAt time.Time) {
 	}
 }
 
-func (leased *lease) split(messages []*delivery) (lanes []*lane) {
+func (leased *lease) split(messages []*delivery) []*lane {
+	lanes := make([]*lane, 0, len(messages))
 	byKey := make(map[laneKey]*lane, len(messages))
 	for _, d := range messages {
 		key := laneKey{partition: d.Partition}

@@ -58,7 +58,8 @@ func (q *Queue[T]) PushManyTx(ctx context.Context, tx Tx, messages []Message[T])
 	}
 	rows := make([][]any, len(items))
 	for i, it := range items {
-		payload, err := json.Marshal(it.Payload)
+		// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
+		payload, err := json.Marshal(&it.Payload)
 		if err != nil {
 			return fmt.Errorf("regent: encoding the message: %w", err)
 		}
