@@ -207,10 +207,11 @@ async fn every_statement_enters_its_tables_by_the_one_index_that_fits() {
             db.execute("VACUUM ANALYZE").await;
         }
         for (setting, value) in [
-            ("session_preload_libraries", "auto_explain"),
             ("auto_explain.log_min_duration", "0"),
             ("auto_explain.log_nested_statements", "on"),
             ("auto_explain.log_format", "json"),
+            // A session that began before the other settings would log its plans as text.
+            ("session_preload_libraries", "auto_explain"),
         ] {
             let sql = format!("ALTER DATABASE {name} SET {setting} = '{value}'");
             sqlx::query(sqlx::AssertSqlSafe(sql)).execute(&db.pool).await.unwrap();
