@@ -153,6 +153,10 @@ impl WatchedQueues {
         let mut queues: Vec<_> = queues.filter(|(queue, busy)| queue.0 != 0 && *busy > 0).collect();
         queues.sort_unstable_by_key(|(queue, busy)| (std::cmp::Reverse(*busy), *queue));
         queues.truncate(self.busiest_max);
+        // A quiet minute must not replace a busy one that no refresh has seen yet.
+        if queues.is_empty() {
+            return;
+        }
         *self.busiest.lock() = queues.into_iter().map(|(queue, _)| queue).collect();
     }
 
