@@ -1249,7 +1249,7 @@ CREATE SEQUENCE queen.last_fence;
 -- 16. Statistics, traces and message history
 -- =========================================================================================================================================
 
--- Totals per queue, which listings read instead of the log. Shortly after summing_at, the broker summed_by recomputes them.
+-- Totals per queue, which listings read instead of the log. Only release 0.7.0 uses summed_by, summing_at, held and deliverable_since.
 CREATE TABLE queen.stats (
     queue_id          integer NOT NULL,
     partitions        bigint NOT NULL,
@@ -1282,6 +1282,68 @@ CREATE INDEX stats_dead_letters ON queen.stats (queue_id) INCLUDE (dead_letters)
 CREATE INDEX stats_large ON queen.stats (retained_bytes) WHERE retained_bytes >= 1048576;
 CREATE INDEX stats_most_pending ON queen.stats (pending DESC) WHERE pending > 0;
 CREATE INDEX stats_oldest_pending ON queen.stats (oldest_pending_at) WHERE pending > 0;
+
+-- The backlog of each group at its last census: messages, partitions by state, the times of the oldest, and the slowest partitions.
+CREATE TABLE queen.group_stats (
+    group_id           integer NOT NULL,
+    counted_at         timestamptz NOT NULL,
+    cursors            bigint NOT NULL,
+    lagging            bigint NOT NULL,
+    ready              bigint NOT NULL,
+    leased             bigint NOT NULL,
+    waiting            bigint NOT NULL,
+    limited            bigint NOT NULL,
+    paused             bigint NOT NULL,
+    stuck              bigint NOT NULL,
+    retrying           bigint NOT NULL,
+    full_partitions    bigint NOT NULL,
+    lag                bigint NOT NULL,
+    deliverable        bigint NOT NULL,
+    running            bigint NOT NULL,
+    paused_lag         bigint NOT NULL,
+    leased_backlog     bigint NOT NULL,
+    waiting_jobs       bigint NOT NULL,
+    leases             bigint NOT NULL,
+    holders            bigint NOT NULL,
+    slow_batch         bigint NOT NULL,
+    skipped            bigint NOT NULL,
+    has_consumed       boolean NOT NULL,
+    is_put_off         boolean NOT NULL,
+    delivered_at       timestamptz,
+    oldest_at          timestamptz,
+    deliverable_at     timestamptz,
+    waiting_at         timestamptz,
+    waiting_job_at     timestamptz,
+    released_at        timestamptz,
+    oldest_job         jsonb,
+    oldest_paused      jsonb,
+    reusable           jsonb,
+    oldest_partitions  bigint[],
+    slowest_partitions bigint[],
+    PRIMARY KEY (group_id)
+) WITH (fillfactor = 50, vacuum_truncate = off, toast.vacuum_truncate = off);
+
+-- When each queue is counted next, what that costs, and which of its partitions and jobs the count may skip.
+CREATE UNLOGGED TABLE queen.censuses (
+    queue_id     integer NOT NULL,
+    changes      bigint NOT NULL DEFAULT 0,
+    edits        bigint NOT NULL DEFAULT 0,
+    cost         bigint NOT NULL DEFAULT 0,
+    is_deferred  boolean NOT NULL DEFAULT false,
+    due_at       timestamptz,
+    counted_at   timestamptz,
+    basis        text,
+    horizon      bigint,
+    unfinished   bigint[],
+    full_pass_at timestamptz,
+    reuse_until  timestamptz,
+    reuse_after  timestamptz,
+    reused_jobs  bigint,
+    PRIMARY KEY (queue_id)
+) WITH (fillfactor = 70, vacuum_truncate = off, toast.vacuum_truncate = off);
+ALTER TABLE queen.censuses ALTER COLUMN unfinished SET STATISTICS 0;
+ALTER TABLE queen.censuses ALTER COLUMN unfinished SET STORAGE EXTERNAL;
+CREATE INDEX censuses_due ON queen.censuses (due_at) WHERE due_at IS NOT NULL;
 
 -- The current problems, each with the check that found it. stats.check_at schedules the checks of backlogs.
 CREATE TABLE queen.problems (
