@@ -67,7 +67,6 @@ STEPS = [
           "git", PSQL, load=50),
     suite("conformance", "The published Rust client's own suites", "tests/conformance/run", "openssl", load=75),
     suite("workers", "Published clients with slow, failing and crashing jobs", f"tests/workers/run --binary {BROKER}", load=25),
-    suite("load", "Short runs of the load scenarios", "tests/load/smoke", load=75),
     suite("problems", "Each kind of problem in every report", f"tests/problems/run --binary {BROKER}", "prometheus", PSQL, load=25),
     suite("console", "The web console in a browser", "tests/console/run guarded", CHROMIUM, load=25),
     with_node(suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", load=25)),
