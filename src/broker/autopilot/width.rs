@@ -19,7 +19,7 @@ use crate::metrics as names;
 /// The maximum number of partitions per pop with `autopilot=true`. Leasing more would take several statements, and
 /// would block other consumers for longer.
 const WIDTH_MAX: i64 = 256;
-/// A group that has not popped for this long starts anew, and leaves its room to another.
+/// A group that has not popped for this long starts again, and frees its entry.
 const IDLE: Duration = Duration::from_secs(120);
 
 /// The widths of all groups that have recently popped with `autopilot=true`.

@@ -170,7 +170,8 @@ pub fn deliver(
     asked_bytes_max: Option<usize>,
     encryption: Option<&Encryption>,
 ) -> BrokerResult<Vec<Delivered>> {
-    let mut room = Room { bytes: bytes_max.min(asked_bytes_max.unwrap_or(usize::MAX)), is_empty: true, is_full: false };
+    let mut space =
+        Space { bytes: bytes_max.min(asked_bytes_max.unwrap_or(usize::MAX)), is_empty: true, is_full: false };
     let json_bytes = if asked_bytes_max.is_some() { MESSAGE_BYTES } else { 0 };
     // On an unordered queue, a partition can have several ranges, and those of a FIFO group must stay in order.
     let mut stopped: Vec<PartitionId> = Vec::new();
@@ -194,9 +195,9 @@ pub fn deliver(
             };
             let overhead = json_bytes + escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
-                if room.is_full
+                if space.is_full
                     || stopped.contains(&segment.partition)
-                    || !read_run(&mut delivered, segment, group, encryption, overhead, &mut room)?
+                    || !read_run(&mut delivered, segment, group, encryption, overhead, &mut space)?
                 {
                     break;
                 }
@@ -208,7 +209,7 @@ pub fn deliver(
 }
 
 /// The space that is left in a response. An empty response takes a message of any size.
-struct Room {
+struct Space {
     bytes: usize,
     is_empty: bool,
     is_full: bool,
@@ -221,7 +222,7 @@ fn read_run(
     group: &str,
     encryption: Option<&Encryption>,
     overhead: usize,
-    room: &mut Room,
+    space: &mut Space,
 ) -> BrokerResult<bool> {
     let claimed = &delivered.span.claimed;
     let damaged = |error: String| {
@@ -255,11 +256,11 @@ fn read_run(
         }
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
         let bytes = frame.payload.len() + frame.headers.map_or(0, str::len) + texts.map(escaped_len).sum::<usize>();
-        if bytes + overhead > room.bytes && !room.is_empty {
-            (cut, delivered.is_before_size_limit, room.is_full) = (true, true, true);
+        if bytes + overhead > space.bytes && !space.is_empty {
+            (cut, delivered.is_before_size_limit, space.is_full) = (true, true, true);
             break;
         }
-        (room.bytes, room.is_empty) = (room.bytes.saturating_sub(bytes + overhead), false);
+        (space.bytes, space.is_empty) = (space.bytes.saturating_sub(bytes + overhead), false);
         delivered.hashes.push(frame.transaction_hash());
         if frame.headers.is_some_and(headers::waits_for_earlier) {
             delivered.follow_ups.push((offset, 0));

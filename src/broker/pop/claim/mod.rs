@@ -162,7 +162,7 @@ impl Leaser {
         if queue.options.max_messages_per_second > 0 {
             claims.spent.push(claims.leases.guard_tokens(group.id, partition, messages));
         }
-        // The gate woke only this pop, and the allowance may have room for another.
+        // The gate woke only this pop, and the allowance may suffice for another.
         group.pass_on();
         Ok(())
     }
