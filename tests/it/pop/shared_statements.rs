@@ -37,22 +37,23 @@ async fn no_pop_has_a_statement_of_its_own() {
     let process = BrokerProcess::on_with(&db.url, &settings).await;
     let client = process.client();
     let partitions: Vec<String> = (0..POPS).map(|n| format!("p{n}")).collect();
-    for (queue, ordered, limit) in [("a", true, 0), ("b", false, 0), ("c", true, 1000), ("d", false, 1000)] {
-        let options =
-            json!({ "ordered": ordered, "namespace": queue, "maxConcurrency": limit, "maxMessagesPerSecond": limit });
-        client.configure(queue, options).await;
-        // The segments are too large for a pop's first read.
-        let item = |partition| json!({ "queue": queue, "partition": partition, "payload": "x".repeat(9000) });
-        client.push(partitions.iter().chain(&partitions).map(item).collect()).await;
+    for (name, ordered, limit) in [("a", true, 0), ("b", false, 0), ("c", true, 1000), ("d", false, 1000)] {
         for way in ["queue", "label", "named"] {
+            let queue = &format!("{name}-{way}");
+            let options = json!({ "ordered": ordered, "namespace": queue, "maxConcurrency": limit, "maxMessagesPerSecond": limit });
+            client.configure(queue, options).await;
             let pops = partitions.iter().map(|partition| match way {
                 "queue" => Pop::queue(queue),
                 "label" => Pop::discover().set("namespace", queue),
                 _ => Pop::partition(queue, partition),
             });
             let pops: Vec<Pop> = pops.map(|pop| pop.group(way).all().batch(1).auto_ack().wait_ms(20_000)).collect();
-            // The first wave creates the cursors.
+            // The segments are too large for a pop's first read.
+            let item = |partition| json!({ "queue": queue, "partition": partition, "payload": "x".repeat(18_000) });
+            // The first wave creates the cursors. Each wave has its own messages, because a late pop could otherwise take a
+            // partition's second message, and leave one pop of the next wave nothing to claim.
             for _ in 0..2 {
+                client.push(partitions.iter().map(item).collect()).await;
                 let served = assert_shared(&db, &client, &pops).await;
                 assert!(way != "named" || served == partitions, "{served:?}");
             }
