@@ -40,9 +40,9 @@ groups:
           description: >-
             {{ range printf `increase(regent_db_errors_total{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind="unavailable"}[150s]) > 0` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell | query | sortByLabel `instance` }}{{ .Labels.instance }} {{ end }}
           runbook: docs/runbooks.md#regentdatabaseaway
-      # The alert takes its severity from the metric.
+      # The alert takes its severity from the metric. While one broker cannot reach PostgreSQL, the others take it for stopped, and warn of its spool.
       - alert: RegentProblem
-        expr: max by (cluster, namespace, job, env, cell, kind, severity) (regent_problems > 0 unless (regent_problems{kind=~"spooled|spool_stranded|database_.+"} and ignoring (kind, severity) last_over_time(regent:database_away[10m]) or regent_problems{kind="spooled"} and on (cluster, namespace, job, env, cell) ALERTS{alertname="RegentSpoolWaits"}))
+        expr: max by (cluster, namespace, job, env, cell, kind, severity) (regent_problems > 0 unless (regent_problems{kind=~"spooled|spool_stranded|database_.+"} and ignoring (kind, severity) last_over_time(regent:database_away[10m]) or regent_problems{kind="spool_stranded",severity="warning"} and on (cluster, namespace, job, env, cell) regent:database_away or regent_problems{kind="spooled"} and on (cluster, namespace, job, env, cell) ALERTS{alertname="RegentSpoolWaits"}))
         for: 2m
         annotations:
           summary: "Problem {{ $labels.kind }}{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind=%q,severity=%q})` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell $labels.kind $labels.severity | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}. Run regent doctor for the remedy."

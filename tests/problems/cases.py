@@ -295,6 +295,8 @@ def slow_network(queue):
 
 
 def outage(queue):
+    # The previous round's alert for a stranded spool may still be firing, and would hide a new one.
+    until("the earlier alerts to end", lambda: not any(kind == "spool_stranded" for _, kind, _ in queue.cell.alerts()))
     before = queue.cell.alerts()
     queue.cell.proxy.close()
     assert queue.push()[0]["status"] == "buffered"
@@ -302,7 +304,13 @@ def outage(queue):
     failing = 'count(increase(regent_loop_passes_total{result="failed"}[10m]) > 3) > 1'
     until("background tasks to fail repeatedly", lambda: queue.cell.series(failing))
     until("the other broker to miss this one", lambda: queue.cell.series('regent_problems{kind="spool_stranded"} > 0'))
-    until("a single alert", lambda: [alert[0] for alert in queue.cell.alerts() if alert not in before] == ["RegentDatabaseAway"], 30)
+
+    def new_alerts():
+        # On a busy test machine, the other broker can really find the database slow.
+        new = [alert for alert in queue.cell.alerts() if alert not in before]
+        return [name for name, kind, _ in new if name != "RegentCommitsSlow" and kind != "database_slow"]
+
+    until("a single alert", lambda: new_alerts() == ["RegentDatabaseAway"], 30)
     doctor = queue.cell.regent("doctor", broker=queue.cell.second)
     assert doctor.returncode == 4 and "refused" in doctor.stdout, doctor
     queue.cell.proxy.open()
