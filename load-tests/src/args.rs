@@ -167,7 +167,7 @@ pub enum Pattern {
     Rotating,
     /// Spread over all of them.
     Scattered,
-    /// Every message goes to another partition, also within one push; --active has no effect.
+    /// Every message goes to another partition, also within one push. The number of active partitions has no effect.
     Distinct,
 }
 

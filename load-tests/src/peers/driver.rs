@@ -27,6 +27,8 @@ pub struct Shape {
     pub consumers: u32,
     pub push_batch: u32,
     pub pop_batch: u32,
+    /// Whether each message of a push goes to another partition. A lane then stands for `push_batch` partitions.
+    pub is_spread: bool,
     /// Producers wait while more messages than this are unacknowledged.
     pub backlog: u64,
 }
@@ -152,7 +154,7 @@ async fn produce(
         let (lane, first) = (number * own + pushes % own, pushes / own * shape.push_batch);
         let (part, due_us) = (Part { lane, first, count: shape.push_batch }, (due - tally.begun).as_micros() as u64);
         tally.pushed.fetch_add(shape.push_batch.into(), Relaxed);
-        producer.push(Batch { part, due_us, pool: &tally.pool }).await?;
+        producer.push(Batch { part, is_spread: shape.is_spread, due_us, pool: &tally.pool }).await?;
         (slot, pushes) = (slot + shape.producers, pushes + 1);
     }
 }

@@ -60,11 +60,19 @@ pub trait Consumer: Send + 'static {
 #[derive(Clone, Copy)]
 pub struct Batch<'a> {
     part: Part,
+    /// Whether each message has a key of its own, instead of that of its lane.
+    is_spread: bool,
     due_us: u64,
     pool: &'a PayloadPool,
 }
 
 impl Batch<'_> {
+    /// The partition or subject of a message. No two lanes share one.
+    fn key(self, seq: u32) -> u32 {
+        let Part { lane, first, count } = self.part;
+        if self.is_spread { lane * count + (seq - first) } else { lane }
+    }
+
     /// Each message's number in its lane, and its payload.
     fn messages(self) -> impl Iterator<Item = (u32, Vec<u8>)> {
         (self.part.first..self.part.first + self.part.count).map(move |seq| {
@@ -72,5 +80,21 @@ impl Batch<'_> {
             self.pool.write(&mut payload, self.part.lane, seq, self.due_us);
             (seq, payload)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spread_batch_has_a_key_for_each_message_and_reuses_them_in_the_next_push() {
+        let pool = PayloadPool::new(1, 64);
+        let keys = |lane, first, is_spread| {
+            let batch = Batch { part: Part { lane, first, count: 3 }, is_spread, due_us: 0, pool: &pool };
+            batch.messages().map(|(seq, _)| batch.key(seq)).collect::<Vec<_>>()
+        };
+        assert_eq!([keys(0, 0, true), keys(1, 0, true), keys(1, 3, true)], [[0, 1, 2], [3, 4, 5], [3, 4, 5]]);
+        assert_eq!(keys(1, 3, false), [1, 1, 1]);
     }
 }

@@ -1,4 +1,4 @@
-//! NATS JetStream through its official client: streams in files, a subject for each lane, and durable pull consumers.
+//! NATS JetStream through its official client: streams in files, a subject for each of Regent's partitions, and durable pull consumers.
 //!
 //! A batch is published without waiting, then its confirmations are awaited. Safe: every write is flushed, and messages have ids.
 //! Fast: writes are asynchronous, and messages have no ids. Acks are only sent, because a confirmation would not mean that one is on disk.
@@ -45,8 +45,8 @@ struct Layout {
 }
 
 impl Layout {
-    fn subject(self, lane: u32) -> Subject {
-        format!("load{}.{lane}", lane * self.streams / self.lanes).into()
+    fn subject(self, batch: Batch<'_>, seq: u32) -> Subject {
+        format!("load{}.{}", batch.part.lane * self.streams / self.lanes, batch.key(seq)).into()
     }
 }
 
@@ -135,14 +135,13 @@ struct Publisher {
 
 impl Publisher {
     async fn push_each(&self, batch: Batch<'_>) -> Result<()> {
-        let subject = self.layout.subject(batch.part.lane);
         let mut confirmations = Vec::new();
         for (seq, payload) in batch.messages() {
             let mut message = PublishMessage::build().payload(payload.into());
             if self.layout.is_safe {
                 message = message.message_id(format!("{}.{seq}", batch.part.lane));
             }
-            confirmations.push(self.context.send_publish(subject.clone(), message).await?);
+            confirmations.push(self.context.send_publish(self.layout.subject(batch, seq), message).await?);
         }
         for confirmation in confirmations {
             confirmation.await?;
@@ -153,18 +152,18 @@ impl Publisher {
     /// Only the last message asks for a response, which confirms the whole batch.
     async fn push_atomically(&self, batch: Batch<'_>) -> Result<()> {
         let (part, client) = (batch.part, self.context.client());
-        let (subject, batch_id) = (self.layout.subject(part.lane), format!("{}-{}", part.lane, part.first));
+        let batch_id = format!("{}-{}", part.lane, part.first);
         for (nth, (seq, payload)) in (1..).zip(batch.messages()) {
-            let mut headers = HeaderMap::new();
+            let (subject, mut headers) = (self.layout.subject(batch, seq), HeaderMap::new());
             headers.insert(header::NATS_MESSAGE_ID, format!("{}.{seq}", part.lane));
             headers.insert(header::NATS_BATCH_ID, batch_id.as_str());
             headers.insert(header::NATS_BATCH_SEQUENCE, format!("{nth}"));
             if nth < part.count {
-                client.publish_with_headers(subject.clone(), headers, payload.into()).await?;
+                client.publish_with_headers(subject, headers, payload.into()).await?;
                 continue;
             }
             headers.insert(header::NATS_BATCH_COMMIT, header::NATS_BATCH_COMMIT_FINAL);
-            let stored = self.context.publish_with_headers(subject.clone(), headers, payload.into()).await?.await?;
+            let stored = self.context.publish_with_headers(subject, headers, payload.into()).await?.await?;
             ensure!(stored.batch_size == Some(part.count.into()), "not stored as an atomic batch: {stored:?}");
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Regent with a PostgreSQL of its own, and nothing set: one queue, a partition for each lane, one group.
+//! Regent with a PostgreSQL of its own, and nothing set: one queue, a partition for each key, one group.
 //! For independent jobs, the queue is unordered and has one partition.
 
 use std::sync::Arc;
@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+use super::driver::Shape;
 use super::{Batch, Consumer, Peer, Producer, Tally};
 use crate::broker_process::BrokerProcess;
 use crate::client::{Connection, Endpoint, Request};
 use crate::sample::proc;
-use crate::wire::{self, Acked, Popped, PushStatus, Pushed};
+use crate::wire::{self, Acked, Part, Popped, PushStatus, Pushed};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -21,6 +22,8 @@ pub struct Regent {
     postmaster: i32,
     version: String,
     is_ordered: bool,
+    /// The maximum number of partitions in one pop.
+    pop_partitions: u32,
 }
 
 impl Regent {
@@ -39,13 +42,18 @@ impl Regent {
             let status = connection.call(&configure, TIMEOUT).await?.status;
             ensure!(status == 200, "configuring the queue returned {status}");
         }
-        Ok(Regent { is_ordered, endpoint, broker, postmaster: process.postmaster()?.pid, version })
+        Ok(Regent { is_ordered, pop_partitions: 10, endpoint, broker, postmaster: process.postmaster()?.pid, version })
+    }
+
+    /// Lets a pop take as many partitions as it needs to fill its batch.
+    pub fn with_pops_for(self, shape: Shape) -> Regent {
+        if shape.is_spread { Regent { pop_partitions: shape.pop_batch, ..self } } else { self }
     }
 
     fn client(&self, batch: u32) -> Client {
         let connection = Connection::new(self.endpoint.clone(), 0);
-        let query =
-            format!("consumerGroup=load&subscriptionMode=all&wait=true&batch={batch}&partitions={}", batch.min(10));
+        let partitions = batch.min(self.pop_partitions);
+        let query = format!("consumerGroup=load&subscriptionMode=all&wait=true&batch={batch}&partitions={partitions}");
         let pop = Request::get(connection.endpoint(), &format!("/api/v1/pop/queue/load?{query}"));
         Client { connection, pop, post: Request::default(), is_ordered: self.is_ordered }
     }
@@ -89,9 +97,14 @@ impl Producer for Client {
     async fn push(&mut self, batch: Batch<'_>) -> Result<()> {
         let body = self.post.begin_post();
         body.extend_from_slice(b"{\"items\":[");
-        let partition = if self.is_ordered { batch.part.lane } else { 0 };
-        let address = format!("\"queue\":\"load\",\"partition\":\"{partition}\"");
-        wire::push_items(body, address.as_bytes(), 0, batch.part, batch.due_us, batch.pool);
+        let Part { lane, first, count } = batch.part;
+        let per_partition = if batch.is_spread { 1 } else { count };
+        for first in (first..first + count).step_by(per_partition as usize) {
+            let partition = if self.is_ordered { batch.key(first) } else { 0 };
+            let address = format!("\"queue\":\"load\",\"partition\":\"{partition}\"");
+            let part = Part { lane, first, count: per_partition };
+            wire::push_items(body, address.as_bytes(), 0, part, batch.due_us, batch.pool);
+        }
         let pushed: Vec<Pushed> = self.post("/api/v1/push").await?;
         ensure!(pushed.iter().all(|item| item.status == PushStatus::Queued), "not queued: {pushed:?}");
         Ok(())

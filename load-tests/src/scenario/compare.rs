@@ -125,7 +125,10 @@ impl Setting {
                 let round = async {
                     broker.start_with_own_database().await?;
                     match self {
-                        Setting::Regent => plan.measure(&Regent::new(&broker, plan.traffic.is_ordered()).await?).await,
+                        Setting::Regent => {
+                            let regent = Regent::new(&broker, plan.traffic.is_ordered()).await?;
+                            plan.measure(&regent.with_pops_for(plan.traffic.shape())).await
+                        }
                         Setting::Sqs => plan.measure(&Sqs::create(&broker).await?).await,
                         _ => plan.measure(&Table::create(&broker, mode, setup).await?).await,
                     }
@@ -140,10 +143,12 @@ impl Setting {
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Traffic {
-    /// Pushes of 100, pops of 1,000, 16 producers.
+    /// Pushes of 100 to one partition, pops of 1,000, 16 producers.
     Dense,
     /// The same with 4 producers.
     Few,
+    /// Like dense, but each message of a push goes to another of 9,600 partitions.
+    Devices,
     /// Pushes of 10, pops of 100, 64 producers.
     Ordinary,
     /// One message at a time, 128 producers and 128 consumers.
@@ -165,6 +170,7 @@ impl Traffic {
         let (lanes, producers, consumers, push_batch, pop_batch) = match self {
             Traffic::Dense => (192, 16, 8, 100, 1_000),
             Traffic::Few => (192, 4, 4, 100, 1_000),
+            Traffic::Devices => (96, 16, 8, 100, 1_000),
             Traffic::Ordinary => (1_024, 64, 32, 10, 100),
             Traffic::Single => (1_024, 128, 128, 1, 1),
             Traffic::Jobs1 => (64, 64, 64, 1, 1),
@@ -172,7 +178,7 @@ impl Traffic {
             Traffic::Jobs100 => (64, 64, 64, 100, 100),
         };
         let backlog = u64::from(BACKLOG_POPS * consumers * pop_batch);
-        Shape { lanes, producers, consumers, push_batch, pop_batch, backlog }
+        Shape { lanes, producers, consumers, push_batch, pop_batch, is_spread: self == Traffic::Devices, backlog }
     }
 
     fn offered(self, args: &CompareArgs) -> &[f64] {

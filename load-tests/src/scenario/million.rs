@@ -15,7 +15,7 @@ use crate::client::{Connection, Request};
 use crate::engine::consume::{Consumer, Source, empty_out, pop_path};
 use crate::engine::{Bench, Workers, produce};
 use crate::report::Report;
-use crate::run::Run;
+use crate::run::{Run, Traffic};
 use crate::sample::lag_age::LagAges;
 use crate::sample::{Sampler, proc};
 
@@ -60,17 +60,9 @@ pub(super) async fn measure(
     args: &MillionArgs,
     broker: Option<&mut BrokerProcess>,
 ) -> Result<Report> {
-    let is_distinct = args.pattern == Pattern::Distinct;
-    let defaults = Defaults {
-        lanes: scaled(&bench.common, DEFAULTS.lanes as usize) as u32,
-        pop_partitions: if is_distinct { 100 } else { DEFAULTS.pop_partitions },
-        ..DEFAULTS
-    };
+    let defaults = Defaults { lanes: scaled(&bench.common, DEFAULTS.lanes as usize) as u32, ..DEFAULTS };
     let mut traffic = traffic(&bench.common, one_queue("million"), &defaults);
-    traffic.active = Some((args.active.clamp(1, traffic.lanes), args.pattern));
-    if is_distinct {
-        traffic.push_lanes = traffic.push_batch;
-    }
+    apply_pattern(&mut traffic, &bench.common, args.active, args.pattern);
     let lanes = traffic.lanes;
     let run = bench.run("million", traffic, true);
     bench.prepare(&run).await?;
@@ -112,6 +104,15 @@ pub(super) async fn measure(
         extra("restart_to_first_pop_ms", json!(first_pop(&run, begun).await));
     }
     Ok(report)
+}
+
+/// Chooses the partitions of each push. If each message has its own, a pop takes as many partitions as messages.
+pub(super) fn apply_pattern(traffic: &mut Traffic, common: &Common, active: u32, pattern: Pattern) {
+    traffic.active = Some((active.clamp(1, traffic.lanes), pattern));
+    if pattern == Pattern::Distinct {
+        traffic.push_lanes = traffic.push_batch;
+        traffic.pop_partitions = common.pop_partitions.unwrap_or(traffic.pop_batch).max(1);
+    }
 }
 
 /// Pushes one message to each partition, and then consumes them all. Returns the times of the two steps.

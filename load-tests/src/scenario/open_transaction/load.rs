@@ -52,6 +52,7 @@ impl Load {
             consumers: traffic.consumers.try_into()?,
             push_batch: traffic.push_batch.try_into()?,
             pop_batch: traffic.pop_batch.try_into()?,
+            is_spread: false,
             backlog: traffic.backlog,
         };
         let mut driver = Driver::connect(peer, common, shape).await?;

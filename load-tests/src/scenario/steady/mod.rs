@@ -35,6 +35,9 @@ pub struct SteadyArgs {
     /// Start the broker with this command; `{port}` and `{dir}` are filled in.
     #[arg(long, value_name = "COMMAND")]
     broker_cmd: String,
+    /// Which partitions are active in one second.
+    #[arg(long, value_enum, default_value_t = Pattern::Rotating)]
+    pattern: Pattern,
     /// The time to add to each round trip between the broker and its database.
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 2)]
     distance_ms: u64,
@@ -94,7 +97,7 @@ pub(super) async fn new_database(host: &mut BrokerProcess, name: &'static str) -
 async fn measure(bench: &mut Bench, args: &SteadyArgs) -> Result<Report> {
     let defaults = Defaults { lanes: ACTIVE_PARTITIONS, ..million::DEFAULTS };
     let mut traffic = traffic(&bench.common, one_queue("steady"), &defaults);
-    traffic.active = Some((ACTIVE_PARTITIONS.min(traffic.lanes), Pattern::Rotating));
+    million::apply_pattern(&mut traffic, &bench.common, ACTIVE_PARTITIONS, args.pattern);
     let run = bench.run("steady", traffic, true);
     let set_retention = async |is_enabled: bool| {
         let seconds = args.retention;
@@ -118,7 +121,8 @@ async fn measure(bench: &mut Bench, args: &SteadyArgs) -> Result<Report> {
     };
     set_retention(true).await?;
     let (partitions, distance, retention) = (run.traffic.lanes, args.distance_ms, args.retention);
-    let title = format!("{partitions} partitions, retention of {retention} s, database {distance} ms away");
+    let spread = if args.pattern == Pattern::Distinct { ", one for each message" } else { "" };
+    let title = format!("{partitions} partitions{spread}, retention of {retention} s, database {distance} ms away");
     println!("{title}: offering {rate} messages per second\n{}", timeline::HEADING);
     let watch = Watch::start(&run, bench.common.database_url.as_deref().context("no database to watch")?).await?;
     let measured = long_run(bench, &run, workers, rate).await;
