@@ -55,5 +55,5 @@ release: ## Build target/release/regent, with link-time optimisation
 optimized: ## Build target/optimized/regent, the fastest build, with profile-guided optimisation
 	@packaging/optimize
 
-package: ## Build the archive, the Debian package and the clients' packages in target/packages
+package: ## Build the archive and the Debian package, with regent and regent-load, and the clients' packages in target/packages
 	@packaging/release
