@@ -31,7 +31,6 @@ PG_BOSS = Library("pg-boss {}", NODE, package="pg-boss@12.45.0")
 BULLMQ = Library("BullMQ {}", NODE, package="bullmq@6.9.14", joins_transactions=False)
 LIBRARIES = {
     "regent-node": Library("Regent, TypeScript", NODE, REGENT_DURABILITY),
-    "regent-node-fetch": Library("Regent, TypeScript with `fetch`", NODE, REGENT_DURABILITY),
     "graphile-worker": Library("Graphile Worker {}", NODE, package="graphile-worker@0.18.1"),
     "pg-boss": PG_BOSS,
     "pg-boss-notified": PG_BOSS._replace(name="pg-boss {} with notifications", pushes_batches=False),

@@ -3,7 +3,7 @@
 from .best import best_of_each
 from .results import Results, Row, is_overloaded, select
 from .ties import is_tie
-from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, load_name, number, table
+from .wording import DURABLE, LOADS, NON_DURABLE, load_name, number, table
 
 PRODUCTS = {"nats": "NATS", "rabbitmq": "RabbitMQ", "table": "table"}
 MEASURES = {"cpu_us": "CPU time", "rate": "Throughput", "p50_ms": "Median latency", "p99_ms": "p99 latency"}
@@ -21,7 +21,7 @@ def cell(ours: Row, peers: list[Row], key: str) -> str:
 def losses(results: Results) -> str:
     rows = []
     for group, suffix in ((DURABLE, ""), (NON_DURABLE, ", non-durable peers")):
-        for ours in (row for traffic in TRAFFIC | JOBS for row in select(results, peer="regent", traffic=traffic)):
+        for ours in (row for traffic in LOADS for row in select(results, peer="regent", traffic=traffic)):
             peers = [row for row in best_of_each(results, group, ours) if row["peer"] != "regent" and not is_overloaded(row)]
             cells = [cell(ours, peers, key) for key in MEASURES]
             if any(cells):

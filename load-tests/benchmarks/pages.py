@@ -5,25 +5,21 @@ from collections.abc import Callable
 from pathlib import Path
 
 from . import job_tables, tables
-from .chart import cpu_chart
 from .losses import losses
 from .parts import PARTS
 from .results import FILE, STANDALONE, BenchError, Results, load
 
-CHART = "docs/reference/benchmarks-cpu.svg"
 REGIONS: dict[str, dict[str, Callable[[Results], str]]] = {
-    "README.md": {"headline": tables.headline},
+    "README.md": {"events": tables.event_costs, "batches": tables.batch_costs},
     "docs/reference/benchmarks.md": {
         "setup": tables.setup,
         "noise": tables.noise,
+        "events": tables.events,
         "sizing": tables.sizing,
         "cost": tables.cost,
-        "latency": tables.latency,
         "unordered": tables.unordered,
         "losses": losses,
-        "setups": tables.setups,
         "partitions": tables.partitions,
-        "backoff": tables.backoff,
         "jobs": job_tables.jobs,
         "transactions": job_tables.transactions,
     },
@@ -43,7 +39,7 @@ def generate(root: Path) -> dict[str, str]:
     results = load(root)
     if missing := [name for name in PARTS if name not in results["parts"] and name not in STANDALONE]:
         raise BenchError(f"{FILE} is incomplete. Run: make bench ARGS='{' '.join(missing)}'")
-    return {page: fill(root, page, results) for page in REGIONS} | {CHART: cpu_chart(results)}
+    return {page: fill(root, page, results) for page in REGIONS}
 
 
 def write(root: Path) -> None:

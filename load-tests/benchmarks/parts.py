@@ -6,14 +6,19 @@ from functools import partial
 from .results import Row
 from .runner import Runner
 
+SERVERS = '--nats-server "$NATS_SERVER" --rabbitmq-server "$RABBITMQ_SERVER"'
 DURABLE = "regent,nats-safe,rabbitmq-safe,table-safe"
 # Batch sizes and rates, by payload size.
 SIZING = {
     256: [(1, 100), (1, 1_000), (10, 1_000), (10, 5_000), (100, 5_000), (100, 20_000)],
     4_096: [(1, 100), (1, 1_000), (10, 1_000), (10, 5_000), (100, 5_000)],
 }
+# Payload sizes, batch sizes and rates.
+SIZING_SPREAD = [(256, 10, 1_000), (256, 100, 5_000)]
 SIZING_TWO_BROKERS = [(256, 1, 1_000), (256, 10, 5_000)]
 SETTLE_SECONDS = 90
+
+Load = Callable[..., list[Row]]
 
 
 def by_round(rounds: list[Row], *keys: str) -> Row:
@@ -21,8 +26,7 @@ def by_round(rounds: list[Row], *keys: str) -> Row:
 
 
 def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seconds: int = 5, paced_seconds: int = 0) -> list[Row]:
-    servers = '--broker-cmd "$CMD" --nats-server "$NATS_SERVER" --rabbitmq-server "$RABBITMQ_SERVER"'
-    arguments = f"compare {servers} --peers {peers} --traffic {traffic}"
+    arguments = f'compare --broker-cmd "$CMD" {SERVERS} --peers {peers} --traffic {traffic}'
     rows = []
     for run in runner.load(arguments, rounds=rounds, warmup=2, duration=full_seconds, moderate=paced_seconds):
         conditions, median = {key: run[key] for key in ("peer", "setup", "traffic")}, run["median"]
@@ -37,20 +41,30 @@ def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seco
     return rows
 
 
-def sizing_row(runner: Runner, payload: int, batch: int, rate: int, has_two_brokers: bool = False) -> Row:
-    load, scenario = (runner.load, 'two-brokers --broker-cmd "$CMD"') if has_two_brokers else (runner.load_new_broker, "ordinary")
-    # With 100 partitions, the warm-up creates all of them even at the lowest rate.
-    (run,) = load(
-        scenario, partitions=100, consumers=32, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8
-    )
+def events(runner: Runner) -> list[Row]:
+    report = runner.script("events", f'"$BINARY" {SERVERS}', rounds=3, warmup=3, duration=5)
+    runner.versions |= report["versions"]
+    # Latency at full load only reflects the backlog that the program allows.
+    return [{key: value for key, value in row.items() if row["offered"] or "_ms" not in key} for row in report["rows"]]
+
+
+def sizing_row(runner: Runner, load: Load, scenario: str, payload: int, batch: int, rate: int) -> Row:
+    (run,) = load(scenario, consumers=32, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8)
     runner.versions["postgres"] = run["versions"]["postgres"].split()[0]
     costs = {key: float(run["per_message"][key]) for key in ("postgres_cpu_us", "broker_cpu_us", "grown_bytes", "wal_bytes")}
     return {"payload": payload, "batch": batch, "offered": rate, "rate": run["rates_per_second"]["acked"], **costs}
 
 
 def sizing(runner: Runner) -> list[Row]:
-    alone = [sizing_row(runner, payload, batch, rate) for payload, loads in SIZING.items() for batch, rate in loads]
-    return alone + [sizing_row(runner, *load, has_two_brokers=True) | {"brokers": 2} for load in SIZING_TWO_BROKERS]
+    # With 100 partitions, the warm-up creates all of them even at the lowest rate. `million` creates its partitions first.
+    alone = partial(sizing_row, runner, runner.load_new_broker, "ordinary --partitions 100")
+    spread = partial(sizing_row, runner, runner.load_new_broker, "million --pattern distinct --partitions 10000 --idle 0")
+    two_brokers = partial(sizing_row, runner, runner.load, 'two-brokers --broker-cmd "$CMD" --partitions 100')
+    return [
+        *(spread(*load) | {"is_spread": True} for load in SIZING_SPREAD),
+        *(alone(payload, batch, rate) for payload, loads in SIZING.items() for batch, rate in loads),
+        *(two_brokers(*load) | {"brokers": 2} for load in SIZING_TWO_BROKERS),
+    ]
 
 
 def partitions(runner: Runner, count: int, idle_seconds: int) -> list[Row]:
@@ -91,12 +105,14 @@ def backoff(runner: Runner) -> list[Row]:
 
 
 def job_libraries(runner: Runner, arguments: str, **flags: float) -> list[Row]:
-    report = runner.clients(arguments, rounds=3, **flags)
+    report = runner.script("clients", arguments, rounds=3, **flags)
     runner.versions |= report["versions"]
     return list(report["rows"])
 
 
 PARTS: dict[str, Callable[[Runner], list[Row]]] = {
+    "events": events,
+    "devices": partial(compare, peers=DURABLE, traffic="devices"),
     "batch100": partial(compare, peers=DURABLE, traffic="dense"),
     "batch10": partial(compare, peers=DURABLE, traffic="ordinary", paced_seconds=3),
     "single": partial(compare, peers=DURABLE, traffic="single", paced_seconds=3),

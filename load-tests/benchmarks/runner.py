@@ -1,4 +1,4 @@
-"""Runs `regent-load` and load-tests/clients, and saves the figures after each part."""
+"""Runs `regent-load` and the scripts that drive real clients, and saves the figures after each part."""
 
 import json
 import os
@@ -40,9 +40,9 @@ class Runner:
         """Runs a scenario, and returns the runs of its report. A violated guarantee is an error."""
         return list(self.report("regent-load", self.target / "release/regent-load", arguments, flags)["runs"])
 
-    def clients(self, arguments: str, **flags: float) -> dict[str, Any]:
-        """Runs jobs through the job libraries, and returns the report."""
-        return self.report("load-tests/clients", Path(__file__).parent.parent / "clients", arguments, flags)
+    def script(self, name: str, arguments: str, **flags: float) -> dict[str, Any]:
+        """Runs a script of load-tests, and returns its report."""
+        return self.report(f"load-tests/{name}", Path(__file__).parent.parent / name, arguments, flags)
 
     def report(self, shown_as: str, program: Path, arguments: str, flags: dict[str, float]) -> dict[str, Any]:
         for name, value in flags.items():

@@ -6,15 +6,13 @@ import unittest
 from pathlib import Path
 from statistics import median
 from unittest.mock import Mock
-from xml.etree import ElementTree
 
 from . import job_tables, pages, results, tables
-from .chart import BAR_MAX, cpu_chart
 from .losses import losses
 from .parts import PARTS
 from .results import BenchError, Results, Row
 from .runner import Runner, execute, run_parts
-from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, number
+from .wording import CLIENTS, DURABLE, EVENT_RATES, JOBS, NON_DURABLE, TRAFFIC, number
 
 
 def tied_results(root: Path) -> Results:
@@ -22,11 +20,19 @@ def tied_results(root: Path) -> Results:
     full = {"setup": "plain", "offered": None, "rate": 5_000, "cpu_us": 100, "cpu_us_by_round": [100, 110]}
     paced = {"setup": "plain", "traffic": "single", "offered": 300, "rate": 300, "cpu_us": 900, "p50_ms": 3, "p99_ms": 9}
     costs = {"postgres_cpu_us": 200, "broker_cpu_us": 150, "grown_bytes": 310, "wal_bytes": 500}
+    at_a_million = ["peak_mib", "idle_percent", "created_per_second", "partition_bytes", "restart_s"]
     rows: dict[str, list[Row]] = {
         "batch100": [{"peer": peer, "traffic": traffic, **full} for peer in [*DURABLE, *NON_DURABLE, "sqs"] for traffic in TRAFFIC | JOBS],
         "single": [{"peer": peer, **paced} for peer in DURABLE],
+        "events": [
+            figures | {"peer": peer, "traffic": language}
+            for figures in (full, *(paced | {"offered": rate, "rate": rate} for rate in EVENT_RATES))
+            for peer in tables.EVENT_PEERS
+            for language in CLIENTS
+        ],
         "sizing": [{"payload": 256, "batch": 10, "offered": 1_000, "rate": 990, **costs}],
-        "million": [{"partitions": 1_000_000, "rate": 9_000, "idle_after_s": 10}],
+        "thousand": [{"partitions": 1_000, "rate": 12_000}],
+        "million": [{"partitions": 1_000_000, "rate": 9_000} | dict.fromkeys(at_a_million, 1)],
     }
     tied = results.begin(root, Path(__file__))
     tied["versions"] = dict.fromkeys(["regent", "postgres", "nats", "rabbitmq"], "1.0")
@@ -52,11 +58,11 @@ class Benchmarks(unittest.TestCase):
         self.results = tied_results(self.root)
         results.save(self.root, self.results)
 
-    def change(self, peer: str, offered: int | None, **figures: float | list[float]) -> None:
-        results.select(self.results, peer=peer, traffic="single", offered=offered)[0].update(figures)
+    def change(self, peer: str, offered: int | None, traffic: str = "single", **figures: float | list[float]) -> None:
+        results.select(self.results, peer=peer, traffic=traffic, offered=offered)[0].update(figures)
 
-    def add_setup(self, setup: str, offered: int | None, **figures: float | list[float]) -> None:
-        plain = results.select(self.results, peer="nats-safe", traffic="single", offered=offered)[0]
+    def add_setup(self, setup: str, offered: int | None, traffic: str = "single", **figures: float | list[float]) -> None:
+        plain = results.select(self.results, peer="nats-safe", traffic=traffic, offered=offered)[0]
         self.results["parts"]["single"]["rows"].append(plain | {"setup": setup} | figures)
 
     def edit(self, page: str, old: str, new: str) -> None:
@@ -70,11 +76,11 @@ class Benchmarks(unittest.TestCase):
         self.edit("README.md", "5,000", "6,000")
         self.assertRaisesRegex(BenchError, "in README.md differ", pages.check, self.root)
 
-    def test_new_results_outdate_the_pages_and_the_chart(self) -> None:
+    def test_new_results_outdate_the_pages(self) -> None:
         pages.write(self.root)
         self.change("regent", None, cpu_us=50)
         results.save(self.root, self.results)
-        self.assertRaisesRegex(BenchError, f"README.md, docs/reference/benchmarks.md, {pages.CHART}", pages.check, self.root)
+        self.assertRaisesRegex(BenchError, "README.md, docs/reference/benchmarks.md differ", pages.check, self.root)
 
     def test_a_missing_marker_is_an_error(self) -> None:
         self.edit("docs/reference/benchmarks.md", "<!-- /bench -->", "")
@@ -85,9 +91,9 @@ class Benchmarks(unittest.TestCase):
         self.results["parts"]["sizing"]["rows"][0]["rate"] = 900
         self.assertIn("| 1,000 | Overloaded |", tables.sizing(self.results))
 
-    def test_sizing_marks_the_rows_of_several_brokers(self) -> None:
-        self.results["parts"]["sizing"]["rows"][0]["brokers"] = 2
-        self.assertIn("| 1,000 on 2 brokers | 0.20 |", tables.sizing(self.results))
+    def test_sizing_marks_the_rows_of_several_brokers_and_of_a_partition_for_each_message(self) -> None:
+        self.results["parts"]["sizing"]["rows"][0] |= {"brokers": 2, "is_spread": True}
+        self.assertIn("| 10 to 10 partitions | 1,000 on 2 brokers | 0.20 |", tables.sizing(self.results))
 
     def test_losses_name_every_better_peer_that_kept_up(self) -> None:
         self.change("nats-safe", 300, cpu_us=300, p50_ms=2.9, p99_ms=90)
@@ -104,19 +110,18 @@ class Benchmarks(unittest.TestCase):
         for cost, rounds, is_tie in ((70, [60, 70, 105], True), (70, [60, 70, 95], False), (150, [105, 150], True), (150, [150], False)):
             with self.subTest(rounds=rounds):
                 self.change("nats-safe", None, cpu_us=cost, cpu_us_by_round=list(rounds))
-                self.assertEqual(f"| {cost}† |" in tables.headline(self.results), is_tie)
+                self.assertEqual(f"| {cost}† |" in tables.batch_costs(self.results), is_tie)
                 self.assertEqual(f"**{cost}†**" in tables.cost(self.results), is_tie)
-                self.assertEqual(f">{cost} (tie)<" in cpu_chart(self.results), is_tie)
                 self.assertEqual("NATS" in losses(self.results), cost < 100 and not is_tie)
 
     def test_close_medians_tie_although_the_rounds_do_not_overlap(self) -> None:
         self.change("nats-safe", None, cpu_us=95, cpu_us_by_round=[95])
-        self.assertRegex(tables.headline(self.results), r"(?s)Regent \| 100 \|.* 95† .*† A tie with Regent")
+        self.assertRegex(tables.batch_costs(self.results), r"(?s)Regent \| 100 \|.* 95† ")
 
     def test_each_latency_ties_by_its_own_rounds(self) -> None:
-        self.change("nats-safe", 300, p50_ms=1, p50_ms_by_round=[1, 1, 2], p99_ms=5, p99_ms_by_round=[4, 5, 12])
-        self.assertIn("| 3.0 / 9.0 | 1.0 / 5.0† |", tables.latency(self.results))
-        self.assertIn("|  |  | NATS 3.0× |  |", losses(self.results))
+        self.change("nats-safe", 300, "go", p50_ms=1, p50_ms_by_round=[1, 1, 2], p99_ms=5, p99_ms_by_round=[4, 5, 12])
+        self.assertIn("| NATS JetStream, Go | 900† | 900† | 100† | 5,000† | 1.0 / 5.0† | 3.0† / 9.0† |", tables.events(self.results))
+        self.assertIn("| Go client, at 300 per second |  |  | NATS 3.0× |  |", losses(self.results))
 
     def test_the_rounds_of_each_load_are_recorded(self) -> None:
         figures = [dict.fromkeys(["offered", "rate", "cpu_us", "p50_ms", "p99_ms"], value) for value in range(6)]
@@ -129,28 +134,27 @@ class Benchmarks(unittest.TestCase):
         self.assertEqual({row["setup"] for row in (full, slow, fast)}, {"small-pool"})
 
     def test_an_overloaded_regent_has_no_latency_and_loses_on_throughput(self) -> None:
-        self.change("regent", 300, rate=150, p50_ms=800)
-        self.assertIn("| Overloaded | 3.0 / 9.0 |", tables.latency(self.results))
-        self.assertIn("|  | NATS 2.0×, RabbitMQ 2.0×, table 2.0× |  |  |", losses(self.results))
+        self.change("regent", 300, "go", rate=150, p50_ms=800)
+        self.assertIn("| Regent, Go | Overloaded | 900 | 100 | 5,000 | Overloaded | 3.0 / 9.0 |", tables.events(self.results))
+        self.assertIn("|  | NATS 2.0×, RabbitMQ 2.0× |  |  |", losses(self.results))
 
-    def test_each_figure_comes_from_the_best_setup_which_is_named(self) -> None:
+    def test_each_figure_comes_from_the_best_setup(self) -> None:
         self.add_setup("atomic", None, cpu_us=25, cpu_us_by_round=[24, 26], rate=4_000)
         self.add_setup("split", None, cpu_us=300, rate=20_000)
-        self.assertIn("| NATS JetStream | 100† | 100† | 25 |", tables.headline(self.results))
+        self.assertIn("| NATS JetStream | 100† | 100† | 100† | 25 |", tables.batch_costs(self.results))
         self.assertIn("| **25** (20,000) |", tables.cost(self.results))
-        self.assertIn(">25<", cpu_chart(self.results))
         self.assertIn("| No batching, at full load | NATS 4.0× | NATS 4.0× |", losses(self.results))
-        self.assertIn("| No batching, at full load | `atomic` / `split` | `plain` | `plain` |", tables.setups(self.results))
 
     def test_an_overloaded_setup_counts_only_if_all_are_overloaded(self) -> None:
-        self.add_setup("split", 300, rate=100, cpu_us=1, p50_ms=1)
-        self.assertIn("| 3.0 / 9.0 | 3.0† / 9.0† |", tables.latency(self.results))
-        self.assertIn("per second | `plain` |", tables.setups(self.results))
-        self.change("nats-safe", 300, rate=200)
-        self.assertIn("| 3.0 / 9.0 | Overloaded |", tables.latency(self.results))
+        self.add_setup("split", 300, "go", rate=100, cpu_us=1, p50_ms=1)
+        self.assertIn("| NATS JetStream, Go | 900† |", tables.event_costs(self.results))
+        self.change("nats-safe", 300, "go", rate=200)
+        self.assertIn("| NATS JetStream, Go | Overloaded |", tables.event_costs(self.results))
 
-    def test_the_headline_names_both_batch_sizes(self) -> None:
-        self.assertRegex(tables.headline(self.results), r"(?s)with pushes of 10 and pops of 100,.*\| Pushes of 10, pops of 100 \|")
+    def test_the_clients_have_no_latency_at_full_load(self) -> None:
+        runner, figures = Mock(versions={}), {"cpu_us": 9, "p50_ms": 2, "p99_ms_by_round": [4]}
+        runner.script.return_value = {"versions": {"go": "1"}, "rows": [figures | {"offered": rate} for rate in (300, None)]}
+        self.assertEqual(PARTS["events"](runner), [figures | {"offered": 300}, {"cpu_us": 9, "offered": None}])
 
     def test_a_client_is_compared_with_the_best_peer_of_its_language_unless_they_tie(self) -> None:
         slow, other_language = library("Slow", rate=[10], cpu_ms=[9]), library("Other", rate=[900], cpu_ms=[0.1]) | {"language": "B"}
@@ -161,25 +165,19 @@ class Benchmarks(unittest.TestCase):
             self.assertEqual(job_tables.compared(rows, ours, "cpu_ms"), "3.0 (1.5×)")
             self.assertEqual(job_tables.compared(rows, slow, "rate"), "10")
 
-    def test_the_job_tables_describe_their_own_rounds_versions_and_durability(self) -> None:
+    def test_the_job_tables_describe_their_own_versions(self) -> None:
         self.assertIn("no current figures", job_tables.jobs(self.results) + job_tables.transactions(self.results))
-        batch = library("Peer", rate=[1, 2, 3], push_rate=[50], work_rate=[40]) | {"jobs": 5_000, "durability": "Nothing"}
-        single = library("Peer", rate=[20], cpu_ms=[3], client_ms=[1], postgres_ms=[2], delay_ms=[4])
+        batch = library("Peer", rate=[1, 2, 3], push_rate=[50], work_rate=[40])
+        single = library("Peer", rate=[20], cpu_ms=[3], delay_ms=[4])
         runner = Mock()
-        runner.clients.side_effect = [
+        runner.script.side_effect = [
             {"versions": {"redis": "7.0"}, "rows": [batch]},
-            {"versions": {"node": "24.1"}, "rows": [single | {"paced_at": rate} for rate in (20, 0)]},
+            {"versions": {"node": "24.1"}, "rows": [single | {"paced_at": 20}, single | {"paced_at": 0, "cpu_ms": 1}]},
         ]
         run_parts({name: PARTS[name] for name in ("jobs", "transactions")}, runner, self.results, self.root, self.results)
         saved = results.load(self.root)
-        self.assertRegex(job_tables.jobs(saved), r"(?s)of 3 rounds.*were Redis 7\.0\..*\| Peer \| Nothing \| 5,000 \| 50 \| 40 \| 2\.0 \|")
-        self.assertIn("| Peer | 3.0 | 1.0 |  | 2.0 | 4.0 |", job_tables.transactions(saved))
-        self.assertIn("| Peer | 20 | 3.00 | 4.0 |", job_tables.transactions(saved))
-
-    def test_bars_are_proportional_to_cost(self) -> None:
-        self.change("regent", None, cpu_us=200)
-        bars = ElementTree.fromstring(cpu_chart(self.results)).findall("*[@class='regent']")
-        self.assertEqual([float(bar.attrib["width"]) / BAR_MAX for bar in bars], [0.5, 0.5, 1])
+        self.assertRegex(job_tables.jobs(saved), r"(?s)\| Peer \| 50 \| 40 \| 2\.0 \|.*with Redis 7\.0\.")
+        self.assertIn("| Peer | 3.0 | 4.0 | 1.0 | 4.0 | 20 |", job_tables.transactions(saved))
 
     def test_numbers_are_rounded(self) -> None:
         self.assertEqual([number(value) for value in (2.84, 9.97, 43.46, 69_812)], ["2.8", "10", "43", "69,800"])
@@ -197,7 +195,6 @@ class Benchmarks(unittest.TestCase):
         self.assertRaisesRegex(BenchError, "incomplete.*sizing", pages.write, self.root)
 
     def test_a_standalone_part_records_its_own_setup_and_changes_no_other_result(self) -> None:
-        self.assertIn("no current figures", tables.backoff(self.results))
         before, newer = results.load(self.root), results.begin(self.root, self.root / "README.md")
         phase = {"phase": "waiting", "seconds": 15, "event_seconds": 0, "writes_per_second": 11, "pages_per_second": 2_345}
         versions = {"broker": "2.0", "postgres": "18.1 (Debian)"}
@@ -205,15 +202,16 @@ class Benchmarks(unittest.TestCase):
         runner.load.return_value = [{"partitions": 5_000, "versions": versions, "phases": [phase | {"delay": {"max_us": 42_000}}]}]
         run_parts({"backoff": PARTS["backoff"]}, runner, self.results, self.root, newer)
         after = results.load(self.root)
-        self.assertRegex(tables.backoff(after), r"5,000 other partitions.*Regent 2\.0 and PostgreSQL 18\.1,")
-        self.assertIn("| Unordered | Beside waiting partitions | 42 | 11 | 2,340 |", tables.backoff(after))
-        self.assertEqual(after["parts"].pop("backoff")["setup"]["binary_sha256"], newer["binary_sha256"])
+        part = after["parts"].pop("backoff")
+        self.assertEqual(part["setup"]["versions"], {"regent": "2.0", "postgres": "18.1"})
+        self.assertEqual([(row["queue"], row["worst_ms"]) for row in part["rows"]], [("ordered", 42), ("unordered", 42)])
+        self.assertEqual(part["setup"]["binary_sha256"], newer["binary_sha256"])
         self.assertEqual(after, before)
 
     def test_the_age_of_the_lag_is_published_once_it_is_measured(self) -> None:
         self.assertNotIn("lag", tables.partitions(self.results))
         self.results["parts"]["million"]["rows"][0] |= {"lag_age_median_s": 7.5, "lag_age_max_s": 14, "lag_missing_percent": 0}
-        self.assertRegex(tables.partitions(self.results), r"median, seconds \| 7\.5 .*\n.*maximum, seconds \| 14 .*\n.*percent \| 0\.0 ")
+        self.assertRegex(tables.partitions(self.results), r"lag .* 7\.5 seconds old in the median, and at most 14\.")
 
     def test_a_part_can_be_repeated_only_on_the_same_binary(self) -> None:
         saved = results.load(self.root)

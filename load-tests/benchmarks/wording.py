@@ -1,4 +1,4 @@
-"""Names and formats that the tables and the chart share."""
+"""Names and formats that the tables share."""
 
 from .results import Setup
 
@@ -10,18 +10,18 @@ DURABLE = {
     "rabbitmq-safe": "RabbitMQ quorum queue",
     "table-safe": "`SKIP LOCKED` table",
 }
-NON_DURABLE = {"nats-fast": "NATS without flushing", "rabbitmq-fast": "RabbitMQ transient queue", "table-fast": "Unlogged table"}
-PEERS = DURABLE | NON_DURABLE | {"sqs": "Regent through SQS"}
-TRAFFIC = {"dense": "Pushes of 100, pops of 1,000", "ordinary": "Pushes of 10, pops of 100", "single": "No batching"}
-JOBS = {"jobs10": "Jobs in pushes and pops of 10", "jobs1": "Single jobs"}
-BACKOFF_PHASES = {
-    "alone": "Alone",
-    "finished": "Beside finished partitions",
-    "waiting": "Beside waiting partitions",
-    "declared": "Then after an unchanged declare",
-    "restarted": "Then after a broker restart",
-    "second_broker": "Then with the worker on a second broker",
+NON_DURABLE = ("nats-fast", "rabbitmq-fast", "table-fast")
+PEERS = DURABLE | {"sqs": "Regent through SQS"}
+CLIENTS = {"typescript": "TypeScript", "go": "Go"}
+TRAFFIC = {
+    "devices": "Pushes of 100 to 100 partitions",
+    "dense": "Pushes of 100 to one partition",
+    "ordinary": "Pushes of 10 to one partition",
+    "single": "No batching",
 }
+JOBS = {"jobs10": "Jobs in batches of 10", "jobs1": "Single jobs"}
+LOADS = {language: f"{name} client" for language, name in CLIENTS.items()} | TRAFFIC | JOBS
+EVENT_RATES = (300, 2_000)
 
 
 def number(value: float) -> str:
@@ -31,12 +31,12 @@ def number(value: float) -> str:
 
 def load_name(traffic: str, offered: float | None) -> str:
     rate = f"{offered:,.0f} per second" if offered else "full load"
-    return f"{(TRAFFIC | JOBS)[traffic]}, at {rate}"
+    return f"{LOADS[traffic]}, at {rate}"
 
 
 def machine_name(setup: Setup) -> str:
     machine = setup["machine"]
-    return f"{machine['cores']} cores ({machine['cpu']}) with {machine['memory_gib']} GiB of memory"
+    return f"{machine['cores']} cores ({machine['cpu']})"
 
 
 def table(head: list[str], rows: list[list[str]], text_columns: int = 1) -> str:

@@ -28,10 +28,8 @@ async function bullmq(connection, concurrency, backend) {
 const bullmqOnRedis = () => bullmq({ host: "127.0.0.1", port: Number(process.env.REDIS_PORT) }, 200);
 
 const systems = {
-  "regent-node-fetch": () => systems["regent-node"]({ fetch }),
-
-  async "regent-node"(options) {
-    const regent = new Regent(options);
+  async "regent-node"() {
+    const regent = new Regent();
     const queue = regent.queue(crypto.randomUUID());
     await queue.declare({ ordered: false });
     return {

@@ -21,10 +21,8 @@ async function handle({ at }) {
 
 // Each starts its worker, with the settings of jobs.mjs.
 const systems = {
-  "regent-node-fetch": () => systems["regent-node"]({ fetch }),
-
-  async "regent-node"(options) {
-    const regent = new Regent(options);
+  async "regent-node"() {
+    const regent = new Regent();
     const queue = regent.queue(crypto.randomUUID());
     await queue.declare({ ordered: false });
     void queue.work((job) => handle(job.data), { concurrency: 24 });
