@@ -23,6 +23,11 @@ DRIVERS = (
     f"{DEBIAN_SOURCES}/src/github.com/jackc/pgx/v4:golang-github-jackc-pgx-v4-dev",
     f"{DEBIAN_SOURCES}/src/github.com/lib/pq:golang-github-lib-pq-dev",
 )
+# The other brokers' clients in load-tests/events, with their Debian packages.
+PEER_CLIENTS = {
+    "github.com/nats-io/nats.go": "golang-github-nats-io-go-nats-dev",
+    "github.com/rabbitmq/amqp091-go": "golang-github-rabbitmq-amqp091-go-dev",
+}
 # The features that the client leaves out, and the shared scenarios that are about them.
 LACKS = {
     "namespaces": "priorities bulk_share bulk_share_of_batches bulk_share_of_one_slot bulk_came_first namespace_leases",
@@ -95,6 +100,27 @@ def workspace() -> Path:
 
 
 @functools.cache
+def events_workspace() -> Path:
+    """A GOPATH with copies of the client and of the Go program of load-tests/events."""
+    home, program = environment.home_of("events-go", []), "load-tests/client-programs/events"
+    packages.call(ROOT / ".ci/install", *(f"{DEBIAN_SOURCES}/src/{name}:{package}" for name, package in PEER_CLIENTS.items()))
+
+    def copy() -> None:
+        shutil.rmtree(home / "src", ignore_errors=True)
+        packages.copy("clients/go", home / "src" / MODULE)
+        packages.copy(program, home / "src/events")
+        use_current_defaults(home / "src/events", "main")
+
+    packages.refresh(home, ["clients/go", program, "tests/clients/go_client.py"], copy)
+    return home
+
+
+def go_in_events(*arguments: object, **variables: str) -> str:
+    home = events_workspace()
+    return go(*arguments, cwd=home / "src/events", GO111MODULE="off", GOPATH=f"{home}:{DEBIAN_SOURCES}", **variables)
+
+
+@functools.cache
 def client() -> Client:
     program = workspace() / "driver"
     go_with_drivers("build", "-o", program, package="suite/driver")
@@ -118,6 +144,7 @@ def check_format(*sources: Path) -> None:
 
 def lint() -> None:
     check_format(*packages.files("*.go"))
-    for module in ("clients/go", "examples/go", "load-tests/client-programs/events"):
+    for module in ("clients/go", "examples/go"):
         go("vet", "./...", cwd=ROOT / module)
     go_with_drivers("vet", "./...", package="suite")
+    go_in_events("vet")

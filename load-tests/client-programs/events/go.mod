@@ -1,7 +1,0 @@
-module regent.example/events
-
-go 1.26
-
-require regent.example/regent v0.0.0
-
-replace regent.example/regent => ../../../clients/go
