@@ -2,12 +2,11 @@
 
 The application reads one command per line, and responds to each with one line of JSON. It exits if a push fails.
 
-    prepare     Pushes one event for each device, and waits until all are handled.
-    load RATE   Starts to push RATE events per second. 0 means full load.
-    begin       Starts a measurement.
-    end         Ends it, and returns `handled` and `seconds`.
-    drain       Stops pushing, and exits unless every event is confirmed and handled within a minute.
-                Returns `p50_ms` and `p99_ms` of the measurement, from the call of the push to the start of the handler.
+    prepare            Pushes one event for each device, and drains.
+    run RATE SECONDS   Pushes RATE events per second, or at full load for 0, and drains. Returns `handled`, and `seconds` with the drain.
+    delays             Returns `p50_ms` and `p99_ms` of the last run, from the call of the push to the start of the handler.
+
+To drain, it stops pushing, and exits unless every event is confirmed and handled within a minute.
 """
 
 import json
@@ -53,31 +52,30 @@ def cpu_seconds(roots: Sequence[int]) -> float:
     return seconds
 
 
-def ask(application: Process, command: str) -> Figures:
+def ask(application: Process, command: str, load_seconds: float = 0) -> Figures:
     assert application.stdin and application.stdout
     try:
         application.stdin.write(f"{command}\n".encode())
     except BrokenPipeError:
         raise RunError(f"the application exited before `{command}`") from None
-    if not select.select([application.stdout], [], [], RESPONSE_SECONDS)[0]:
-        raise RunError(f"the application did not respond to `{command}` within {RESPONSE_SECONDS} s")
+    if not select.select([application.stdout], [], [], load_seconds + RESPONSE_SECONDS)[0]:
+        raise RunError(f"the application did not respond to `{command}` in time")
     if not (line := application.stdout.readline()):
         raise RunError(f"the application exited during `{command}`")
     return dict(json.loads(line))
 
 
 def measure_rate(application: Process, server_pids: Sequence[int], rate: int | None, warmup: float, duration: float) -> Figures:
-    ask(application, f"load {rate or 0}")
-    time.sleep(warmup)
-    ask(application, "begin")
+    # A measurement begins and ends without a backlog. A saturated broker can deliver in bursts that are seconds apart, so a window
+    # in the middle of the load would count the cost of pushes whose events it does not count.
+    ask(application, f"run {rate or 0} {warmup}", warmup)
     own_before, server_before = cpu_seconds([application.pid]), cpu_seconds(server_pids)
-    time.sleep(duration)
-    window = ask(application, "end")
+    window = ask(application, f"run {rate or 0} {duration}", duration)
     own, server = cpu_seconds([application.pid]) - own_before, cpu_seconds(server_pids) - server_before
     if not (handled := window["handled"]):
         raise RunError(f"no event was handled in {duration} s")
     costs = {"cpu_us": (own + server) * 1e6 / handled, "application_cpu_us": own * 1e6 / handled}
-    return {"rate": handled / window["seconds"], **costs, **ask(application, "drain")}
+    return {"rate": handled / window["seconds"], **costs, **ask(application, "delays")}
 
 
 def measure(command: Sequence[str], server_pids: Sequence[int], warmup: float, duration: float) -> dict[int | None, Figures]:

@@ -10,22 +10,21 @@ import event_runs
 from event_runs import RunError, cpu_seconds, measure
 
 BURN = "import time\nwhile time.process_time() < 0.1: pass"
-# Its median is the offered rate. Its arguments are the events that it handles, and a statement that it runs in each drain.
+# Its median is the offered rate. Its arguments are the events that it handles, and a statement that it runs in each run.
 APPLICATION = """
-import json, sys, time
+import json, sys
 for line in sys.stdin:
-    command, _, argument = line.strip().partition(" ")
-    if command == "load":
-        rate = int(argument)
-    if command == "drain":
+    command, *numbers = line.split()
+    if command == "run":
+        rate = int(numbers[0])
         exec(sys.argv[2])
-    responses = {"end": lambda: {"handled": int(sys.argv[1]), "seconds": 0.5}, "drain": lambda: {"p50_ms": rate, "p99_ms": 9}}
+    responses = {"run": lambda: {"handled": int(sys.argv[1]), "seconds": 0.5}, "delays": lambda: {"p50_ms": rate, "p99_ms": 9}}
     print(json.dumps(responses.get(command, dict)()), flush=True)
 """
 
 
-def application(handled: int = 100, in_drain: str = "") -> list[str]:
-    return [sys.executable, "-S", "-c", APPLICATION, str(handled), in_drain]
+def application(handled: int = 100, in_run: str = "") -> list[str]:
+    return [sys.executable, "-S", "-c", APPLICATION, str(handled), in_run]
 
 
 class Measuring(unittest.TestCase):
@@ -38,9 +37,9 @@ class Measuring(unittest.TestCase):
         self.assertEqual(figures[2000], {"rate": 200, "cpu_us": 40_000, "application_cpu_us": 10_000, "p50_ms": 2000, "p99_ms": 9})
         self.assertEqual(figures[None], {"rate": 200, "cpu_us": 15_000, "application_cpu_us": 5_000, "p50_ms": 0, "p99_ms": 9})
 
-    def test_a_failed_drain_fails_the_run(self) -> None:
-        with self.assertRaisesRegex(RunError, "exited during `drain`"):
-            measure(application(in_drain="sys.exit(1)"), [], 0, 0)
+    def test_an_exit_fails_the_run(self) -> None:
+        with self.assertRaisesRegex(RunError, "exited during `run 2000 0`"):
+            measure(application(in_run="sys.exit(1)"), [], 0, 0)
 
     def test_a_window_without_events_fails_the_run(self) -> None:
         with self.assertRaisesRegex(RunError, "no event was handled"):

@@ -21,12 +21,11 @@ const address = `127.0.0.1:${port}`;
 const unhandled = new Set();
 let lastId = 0;
 let unconfirmed = 0;
-// An array only while a measurement lasts.
-let delays;
+let delays = [];
 
 function handle({ id, at }) {
   // A redelivery does not count again.
-  if (unhandled.delete(id)) delays?.push(performance.now() - at);
+  if (unhandled.delete(id)) delays.push(performance.now() - at);
 }
 
 // Each starts its consumer, and returns a function that resolves when the broker has confirmed an event.
@@ -109,37 +108,34 @@ async function drain() {
   const deadline = performance.now() + TIMEOUT_MS;
   while (unconfirmed || unhandled.size) {
     if (performance.now() > deadline) throw new Error(`${unconfirmed} events were not confirmed, and ${unhandled.size} were not handled`);
-    await sleep(10);
+    await sleep(2);
   }
 }
 
-let load, began, measured;
 const commands = {
   async prepare() {
     for (let device = 0; device < DEVICES; device++) void pushNext();
     await drain();
+    return {};
   },
-  load(rate) {
-    load = new AbortController();
+  async run(rate, seconds) {
+    const began = performance.now();
+    const load = new AbortController();
+    delays = [];
     if (rate) void offer(rate, load.signal);
     else for (let caller = 0; caller < CALLERS; caller++) void callRepeatedly(load.signal);
-  },
-  begin() {
-    [began, delays] = [performance.now(), []];
-  },
-  end() {
-    [measured, delays] = [delays, undefined];
-    return { handled: measured.length, seconds: (performance.now() - began) / 1000 };
-  },
-  async drain() {
+    await sleep(seconds * 1000);
     load.abort();
     await drain();
-    const sorted = Float64Array.from(measured).sort();
+    return { handled: delays.length, seconds: (performance.now() - began) / 1000 };
+  },
+  delays() {
+    const sorted = Float64Array.from(delays).sort();
     return { p50_ms: sorted[Math.floor(sorted.length * 0.5)], p99_ms: sorted[Math.floor(sorted.length * 0.99)] };
   },
 };
 for await (const line of createInterface({ input: process.stdin })) {
-  const [command, rate] = line.split(" ");
-  console.log(JSON.stringify((await commands[command](Number(rate))) ?? {}));
+  const [command, ...numbers] = line.split(" ");
+  console.log(JSON.stringify(await commands[command](...numbers.map(Number))));
 }
 process.exit();

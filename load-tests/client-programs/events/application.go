@@ -33,11 +33,10 @@ type application struct {
 	callers   sync.WaitGroup
 	isLoading atomic.Bool
 
-	mu          sync.Mutex
-	lastID      int
-	unhandled   map[int]struct{}
-	isRecording bool
-	delays      []float64
+	mu        sync.Mutex
+	lastID    int
+	unhandled map[int]struct{}
+	delays    []float64
 }
 
 func newApplication() *application {
@@ -60,19 +59,10 @@ func (a *application) handle(e event) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	// A redelivery does not count again.
-	if _, isNew := a.unhandled[e.ID]; isNew && a.isRecording {
+	if _, isNew := a.unhandled[e.ID]; isNew {
 		a.delays = append(a.delays, delay)
 	}
 	delete(a.unhandled, e.ID)
-}
-
-// record starts or ends a measurement, and returns the delays since its previous call.
-func (a *application) record(isRecording bool) []float64 {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	delays := a.delays
-	a.isRecording, a.delays = isRecording, nil
-	return delays
 }
 
 // pushNext pushes an event and waits for its confirmation. It returns false if the backlog is full.
@@ -127,12 +117,18 @@ func (a *application) backlog() int {
 }
 
 // drain stops the load, and ends the program unless every event is confirmed and handled in time.
-func (a *application) drain() {
+// It returns the delays of the events since its previous call.
+func (a *application) drain() []float64 {
 	deadline := time.AfterFunc(timeout, func() { log.Fatalf("the drain timed out, and %d events were not handled", a.backlog()) })
 	defer deadline.Stop()
 	a.isLoading.Store(false)
 	a.callers.Wait()
 	for a.backlog() > 0 {
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(2 * time.Millisecond)
 	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	delays := a.delays
+	a.delays = nil
+	return delays
 }

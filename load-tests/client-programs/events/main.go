@@ -35,30 +35,26 @@ func main() {
 	app := newApplication()
 	app.push = peers[os.Args[1]]("127.0.0.1:"+os.Args[2], app.handle)
 
-	var began time.Time
 	var delays []float64
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		response := map[string]float64{}
-		switch command, rate, _ := strings.Cut(lines.Text(), " "); command {
+		switch words := strings.Split(lines.Text(), " "); words[0] {
 		case "prepare":
 			for range devices {
 				app.callers.Go(func() { app.pushNext() })
 			}
 			app.drain()
-		case "load":
-			app.load(must(strconv.ParseFloat(rate, 64)))
-		case "begin":
-			began = time.Now()
-			app.record(true)
-		case "end":
-			delays = app.record(false)
+		case "run":
+			began, rate, seconds := time.Now(), must(strconv.ParseFloat(words[1], 64)), must(strconv.ParseFloat(words[2], 64))
+			app.load(rate)
+			time.Sleep(time.Duration(seconds * float64(time.Second)))
+			delays = app.drain()
 			response["handled"], response["seconds"] = float64(len(delays)), time.Since(began).Seconds()
-		case "drain":
-			app.drain()
+		case "delays":
 			slices.Sort(delays)
 			response["p50_ms"], response["p99_ms"] = delays[len(delays)/2], delays[len(delays)*99/100]
 		default:
-			log.Fatalf("unknown command %q", command)
+			log.Fatalf("unknown command %q", words[0])
 		}
 		check(json.NewEncoder(os.Stdout).Encode(response))
 	}
