@@ -1,5 +1,6 @@
 // The application of load-tests/events in Node.js. Arguments: the peer, and its port on 127.0.0.1.
-// event_runs.py describes the commands that it reads, and events/ is the same program in Go. A failed push ends it as an unhandled rejection.
+// event_runs.py describes the commands that it reads, and events/ is the same program in Go.
+// A failed push ends the program as an unhandled rejection.
 import { randomBytes, randomUUID } from "node:crypto";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -73,7 +74,8 @@ const peers = {
     });
     return (_device, event) => {
       const { promise, resolve, reject } = Promise.withResolvers();
-      publisher.sendToQueue("events", Buffer.from(JSON.stringify(event)), { persistent: true }, (error) => (error ? reject(error) : resolve()));
+      const content = Buffer.from(JSON.stringify(event));
+      publisher.sendToQueue("events", content, { persistent: true }, (error) => (error ? reject(error) : resolve()));
       return promise;
     };
   },
