@@ -11,6 +11,8 @@ JAVA = ("javac:default-jdk-headless", '"${GSON_JAR:-/usr/share/java/gson.jar}:li
 # tests/clients/go_client.py installs Go itself, because Debian's is too old.
 GO_DRIVERS = ("/usr/share/gocode/src/github.com/jackc/pgx/v4:golang-github-jackc-pgx-v4-dev",
               "/usr/share/gocode/src/github.com/lib/pq:golang-github-lib-pq-dev")
+GO_PEER_CLIENTS = ("/usr/share/gocode/src/github.com/nats-io/nats.go:golang-github-nats-io-go-nats-dev",
+                   "/usr/share/gocode/src/github.com/rabbitmq/amqp091-go:golang-github-rabbitmq-amqp091-go-dev")
 CHROMIUM = '"${REGENT_CHROMIUM:-$(command -v chromium-browser || command -v google-chrome || echo chromium)}:chromium"'
 # Everything is installed in one step, because steps that run side by side cannot share apt. Debian puts haproxy in /usr/sbin.
 INSTALL = """
@@ -48,7 +50,8 @@ STEPS = [
     with_node(check("other-clients", "Install the other clients", """
         tests/clients/run --install
         tests/sqs/run --install""", "git", "curl", PSQL, AWS, *GO_DRIVERS, niceness=0)),
-    with_node(check("lint", "rustfmt, ruff, mypy, tsc, ESLint, gofmt and go vet", ".ci/lint --without-clippy", "git", *GO_DRIVERS)),
+    with_node(check("lint", "rustfmt, ruff, mypy, tsc, ESLint, gofmt and go vet", ".ci/lint --without-clippy", "git",
+                    *GO_DRIVERS, *GO_PEER_CLIENTS)),
     check("scripts", "The unit tests of the gate and of the benchmark scripts, and the generated benchmark pages", """
         python3 -B -m unittest discover -b -s tests/gate
         python3 -B -m unittest discover -b -s load-tests
