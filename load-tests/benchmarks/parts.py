@@ -121,7 +121,7 @@ PARTS: dict[str, Callable[[Runner], list[Row]]] = {
     "sizing": sizing,
     "thousand": partial(partitions, count=1_000, idle_seconds=0),
     "million": partial(partitions, count=1_000_000, idle_seconds=30),
-    "backoff": backoff,
     "jobs": partial(job_libraries, arguments='"$BINARY"', jobs=100_000),
     "transactions": partial(job_libraries, arguments='"$BINARY" --in-transactions', warmup=2, duration=5),
+    "backoff": backoff,
 }
