@@ -77,7 +77,7 @@ def a_generator_is_no_handler(t):
 def a_bare_number_does_not_become_milliseconds(t):
     for option, name in (("retry_delay", "retryDelay"), ("retry_delay_max", "retryDelayMax"), ("min_pop_wait_time", "minPopWaitTime")):
         for bare in (60, 0.5, "60", Decimal(60)):
-            with raises(ValueError, f"{option}=.* needs a unit"):
+            with raises(ValueError, f"{option}=.* needs a unit; pass '[^']*ms'"):
                 t.call(t.queue.declare(**{option: bare}))
         for value, expected in (("6s", 6000), (0, 0), (timedelta(seconds=6), 6000), ("0", 0), ("00:00:06", 6000), (None, 0)):
             t.call(t.queue.declare(**{option: value}))

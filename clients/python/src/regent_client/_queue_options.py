@@ -57,7 +57,7 @@ def declaration(options: Mapping[str, object]) -> Json:
     values |= {name: f"{milliseconds(value)}ms" for name, value in values.items() if isinstance(value, timedelta)}
     for name in IN_MILLISECONDS:
         if _lacks_unit(value := values.get(name)):
-            raise ValueError(f"{name}={value!r} needs a unit; pass '{value}s', '{value}ms' or a timedelta")
+            raise ValueError(f"{name}={value!r} needs a unit; pass '{value}ms' for milliseconds, or a timedelta")
     # A broker of 0.7.0 would turn encryption off for null.
     if values.get("encryption_enabled") is None:
         values.pop("encryption_enabled", None)
