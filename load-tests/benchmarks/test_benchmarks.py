@@ -17,8 +17,8 @@ from .wording import CLIENTS, DURABLE, EVENT_RATES, JOBS, NON_DURABLE, TRAFFIC, 
 
 def tied_results(root: Path) -> Results:
     """Complete results in which all brokers are equally good."""
-    full = {"setup": "plain", "offered": None, "rate": 5_000, "cpu_us": 100, "cpu_us_by_round": [100, 110]}
-    paced = {"setup": "plain", "traffic": "single", "offered": 300, "rate": 300, "cpu_us": 900, "p50_ms": 3, "p99_ms": 9}
+    full: Row = {"setup": "plain", "offered": None, "rate": 5_000, "cpu_us": 100, "cpu_us_by_round": [100, 110]}
+    paced: Row = {"setup": "plain", "traffic": "single", "offered": 300, "rate": 300, "cpu_us": 900, "p50_ms": 3, "p99_ms": 9}
     costs = {"postgres_cpu_us": 200, "broker_cpu_us": 150, "grown_bytes": 310, "wal_bytes": 500}
     at_a_million = ["peak_mib", "idle_percent", "created_per_second", "partition_bytes", "restart_s"]
     rows: dict[str, list[Row]] = {

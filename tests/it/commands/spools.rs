@@ -73,6 +73,10 @@ async fn a_broker_that_stops_during_an_outage_is_reported_until_it_is_dismissed(
     assert!(leaver.log().contains("messages=2"), "{}", leaver.log());
 
     let problem = reported(&broker).await;
+    let mut scraped = BrokerProcess::on_with(&broker.db.url, &[("REGENT_STATS_INTERVAL_MS", "200")]).await;
+    let warning = r#"regent_problems{kind="spool_stranded",severity="warning"}"#;
+    eventually(3 * PATIENCE, async || scraped.client().metric(warning).await == 1.0).await;
+    scraped.terminate();
     assert!(problem["severity"] == "warning" && problem["found"].as_str().unwrap().contains("may hold"), "{problem}");
     let dismiss = problem["command"].as_str().unwrap().strip_prefix("regent ").unwrap();
     let confirmed = format!("{dismiss} --yes");
