@@ -104,11 +104,6 @@ def partitions(results: Results) -> str:
         f"and it used {number(many['idle_percent'])}% of a core with PostgreSQL when idle.",
         f"It created {number(many['created_per_second'])} partitions per second, "
         f"each of which takes {number(many['partition_bytes'])} bytes on disk with one consumer group.",
-        f"After a restart, it responded to the first pop in {number(many['restart_s'])} seconds.",
+        f"After a restart with everything consumed, it responded to a pop in {number(many['restart_s'])} seconds.",
     ]
-    if "lag_age_max_s" in many:
-        sentences.append(
-            f"Under that load, the consumer lag in Prometheus was {number(many['lag_age_median_s'])} seconds old in the median, "
-            f"and at most {number(many['lag_age_max_s'])}."
-        )
     return "\n".join(sentences)

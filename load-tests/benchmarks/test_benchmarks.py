@@ -208,10 +208,8 @@ class Benchmarks(unittest.TestCase):
         self.assertEqual(part["setup"]["binary_sha256"], newer["binary_sha256"])
         self.assertEqual(after, before)
 
-    def test_the_age_of_the_lag_is_published_once_it_is_measured(self) -> None:
-        self.assertNotIn("lag", tables.partitions(self.results))
-        self.results["parts"]["million"]["rows"][0] |= {"lag_age_median_s": 7.5, "lag_age_max_s": 14, "lag_missing_percent": 0}
-        self.assertRegex(tables.partitions(self.results), r"lag .* 7\.5 seconds old in the median, and at most 14\.")
+    def test_a_million_partitions_are_compared_with_a_thousand(self) -> None:
+        self.assertIn("9,000 messages per second with 1,000,000 partitions, and 12,000 with 1,000.", tables.partitions(self.results))
 
     def test_a_part_can_be_repeated_only_on_the_same_binary(self) -> None:
         saved = results.load(self.root)

@@ -22,6 +22,7 @@ use crate::broker_process::BrokerProcess;
 use crate::engine::{Bench, Workers, configure, produce};
 use crate::report::Report;
 use crate::run::{Phase, Run};
+use crate::sample::lag_age::LagAges;
 use crate::sample::{Sampler, postgres};
 use timeline::Interval;
 use watch::Watch;
@@ -165,6 +166,7 @@ async fn long_run(
 ) -> Result<(Report, Vec<Interval>)> {
     let first = (bench.sampler.take(true).await, run.figures.counters.snapshot());
     run.enter(Phase::Measure);
+    let lag_ages = tokio::spawn(LagAges::sample(run.clone()));
     for index in 0..run.traffic.producers {
         workers.producers.spawn(produce::produce(run.clone(), index, Some(rate)));
     }
@@ -186,6 +188,7 @@ async fn long_run(
     let mut report =
         Report::new("steady", run, previous.1.since(&first.1), previous.0.since(&first.0), run.ledger.close());
     report.versions = bench.sampler.versions();
+    report.extra.extend(lag_ages.await?.figures().map(|(name, figure)| (name.to_owned(), figure)));
     Ok((report, intervals))
 }
 
