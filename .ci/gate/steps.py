@@ -72,7 +72,8 @@ STEPS = [
     suite("workers", "Published clients with slow, failing and crashing jobs", f"tests/workers/run --binary {BROKER}", load=25),
     suite("problems", "Each kind of problem in every report", f"tests/problems/run --binary {BROKER}", "prometheus", PSQL, load=25),
     suite("console", "The web console in a browser", "tests/console/run guarded", CHROMIUM, load=25),
-    with_node(suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", load=25)),
+    with_node(suite("compatibility", "Compatibility with the releases", f"tests/compatibility/check {BROKER}", "git", *GO_DRIVERS,
+                    load=25)),
     with_node(suite("sqs", "SQS clients and examples", f"tests/sqs/run --binary {BROKER}", "curl", PSQL, AWS, load=25)),
     suite("examples", "The Java example", f"tests/examples/run --binary {BROKER}", *JAVA, load=25),
     suite("programs", "The documented programs", f"""

@@ -19,7 +19,7 @@ PROGRAMS = HERE / "programs"
 sys.path.append(str(ROOT / "tests/clients"))
 # The script names the drivers that it installs. With the same names, this module finds those installations.
 SUITE = runpy.run_path(str(ROOT / "tests/clients/run"))
-environment, packages = SUITE["environment"], SUITE["packages"]
+environment, go_client, packages = SUITE["environment"], SUITE["go_client"], SUITE["packages"]
 
 
 @dataclasses.dataclass
@@ -28,10 +28,25 @@ class Clients:
     python: pathlib.Path
     # The folder from which Node.js finds the client. Its `dist` holds the compiled programs.
     node: pathlib.Path
+    # The folder of the compiled Go programs.
+    go: pathlib.Path
 
 
 def relative(*paths):
     return [str(path.relative_to(ROOT)) for path in paths]
+
+
+def go_programs(name, install_client):
+    """Compiles the Go programs against the client that `install_client` puts into a folder. Go's own cache avoids repeated work."""
+    home = environment.home_of("compatibility-go", [name])
+    shutil.rmtree(home / "src", ignore_errors=True)
+    install_client(home / "src" / go_client.MODULE)
+    shutil.copytree(PROGRAMS, home / "src/programs")
+    for source in home.glob("src/programs/*/*/go/*"):
+        go_client.use_current_defaults(source, "main")
+        program = home / source.parents[1].relative_to(home / "src/programs") / source.name
+        go_client.go("build", "-o", program, cwd=source, GO111MODULE="off", GOPATH=f"{home}:{go_client.DEBIAN_SOURCES}")
+    return home
 
 
 @functools.cache
@@ -52,7 +67,7 @@ def current():
         packages.call("node_modules/.bin/tsc", *options, *home.glob("src/**/*.ts"), cwd=home)
 
     packages.refresh(home, ["clients/typescript", *relative(PROGRAMS, HERE / "typescript_names.mjs")], compile_programs)
-    return Clients("current", python, home)
+    return Clients("current", python, home, go_programs("current", functools.partial(packages.copy, "clients/go")))
 
 
 def released(release):
@@ -76,14 +91,17 @@ def released(release):
         shutil.copytree(shared.node / "dist", home / "dist", dirs_exist_ok=True)
 
     packages.refresh(home, ["clients/python", *relative(PROGRAMS, folder)], install)
-    return Clients(release.name, python, home)
+    go = go_programs(release.name, functools.partial(shutil.unpack_archive, folder / "regent-go.tar.gz"))
+    return Clients(release.name, python, home, go)
 
 
 @functools.cache
 def names():
     """The public names of the current clients."""
     commands = [current().python, HERE / "python_names.py"], ["node", current().node / "typescript_names.mjs", packages.npm_package()]
-    return {line for command in commands for line in subprocess.check_output(command, text=True).splitlines()}
+    listings = [subprocess.check_output(command, text=True) for command in commands]
+    listings.append(go_client.go("run", HERE / "go_names.go", cwd=ROOT / "clients/go", CGO_ENABLED="0", GOFLAGS=""))
+    return {line for listing in listings for line in listing.splitlines()}
 
 
 def record(commit, folder):
@@ -94,4 +112,5 @@ def record(commit, folder):
     (wheel,) = current().python.parents[1].glob("repository/*.whl")
     shutil.copy(wheel, folder)
     shutil.copy(packages.npm_package(), folder / "regent-client.tgz")
+    packages.call("git", "archive", "--output", folder / "regent-go.tar.gz", f"{commit}:clients/go", cwd=ROOT)
     interface.write(names(), folder / "names.txt")

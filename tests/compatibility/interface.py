@@ -24,8 +24,8 @@ SELECT format('function %s(%s) returns %s', proname,
   FROM pg_proc, generate_series(pronargs - pronargdefaults, pronargs::int) AS given
  WHERE pronamespace = 'queen'::regnamespace AND proname = ANY (ARRAY{PUBLIC_FUNCTIONS})"""
 
-# The values of these labels depend on the data or on the build, or are the bounds of a histogram.
-OPEN_LABELS = {"queue", "group", "version", "holder", "fix", "le"}
+# The values of these labels depend on the data, the traffic or the build, or are the bounds of a histogram.
+OPEN_LABELS = {"queue", "group", "version", "holder", "fix", "statement", "le"}
 
 
 def write(names, path):

@@ -23,6 +23,7 @@ class Shop:
     """One producer and one worker, with queues of their own."""
 
     folder: ClassVar[str]
+    languages: ClassVar[tuple[str, ...]] = ("python", "asyncio", "typescript")
 
     def __init__(self, stand: Stand, name: str, command: Command) -> None:
         self.stand, self.name, self.command = stand, name, command
@@ -66,8 +67,9 @@ def shops(stand: Stand, release: str, clients: Clients, kind: type[Shop]) -> lis
         "python": lambda program: [clients.python, PROGRAMS / folder / f"{program}.py"],
         "asyncio": lambda program: [clients.python, PROGRAMS / folder / f"async_{program}.py"],
         "typescript": lambda program: ["node", clients.node / "dist" / folder / f"{program}.js"],
+        "go": lambda program: [clients.go / folder / program],
     }
-    return [kind(stand, f"{kind.folder}-{clients.name}-{language}", command) for language, command in commands.items()]
+    return [kind(stand, f"{kind.folder}-{clients.name}-{language}", commands[language]) for language in kind.languages]
 
 
 def check(stand: Stand, release: str, installations: Sequence[Clients], kinds: Sequence[type[Shop]]) -> None:

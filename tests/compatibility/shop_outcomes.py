@@ -29,9 +29,7 @@ class Outcomes(Shop):
     def check_worker(self) -> None:
         self.start("worker")
         (printed,) = self.finish()
-        # The release's clients do not notice the postponed partition.
-        beside_postponed = "pending" if "-current-" in self.name else "empty"
-        same(printed["ends"], ["empty", "empty", beside_postponed, "stopped"], "why the workers ended")
+        same(printed["ends"], ["empty", "empty", "pending", "stopped"], "why the workers ended")
         # Each client puts the error's class before its message in its own way.
         outcomes = {
             queue: [[state, error and error.rpartition(": ")[2], reason] for state, error, reason in jobs]

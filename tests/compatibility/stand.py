@@ -29,7 +29,7 @@ SETTINGS = {
 def install_tools():
     """Installs the Debian packages that a fresh machine lacks."""
     subprocess.run([ROOT / ".ci/check-node"], check=True)
-    needs = ["git"]
+    needs = ["git", "/usr/share/gocode/src/github.com/lib/pq:golang-github-lib-pq-dev"]
     if not importlib.util.find_spec("ensurepip"):
         needs.append("python3-venv")
     if not os.environ.get("PG_BIN_DIR") and not glob.glob("/usr/lib/postgresql/*/bin/postgres"):

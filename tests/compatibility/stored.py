@@ -6,6 +6,7 @@ Nothing that is written here may expire, because it is read years later.
 import signal
 
 import exported
+import since_3b575af
 import since_7deb381
 import since_11b5709
 import since_8438b01
@@ -70,6 +71,8 @@ def fill_database(stand):
     contents["since38750cb"] = since_38750cb.fill_database(stand)
     contents["since7deb381"] = since_7deb381.fill_database(stand)
     contents["since8438b01"] = since_8438b01.fill_database(stand)
+    since_3b575af.fill_database(stand)
+    contents["since3b575af"] = True
     return contents
 
 
@@ -159,6 +162,8 @@ def check(stand, contents):
         since_7deb381.check_database(stand, contents["since7deb381"])
     if "since8438b01" in contents:
         since_8438b01.check_database(stand, contents["since8438b01"])
+    if "since3b575af" in contents:
+        since_3b575af.check(stand)
 
 
 def check_imported(stand, contents):
@@ -172,5 +177,7 @@ def check_imported(stand, contents):
         since_7deb381.check(stand, contents["since7deb381"], is_imported=True)
     if "since8438b01" in contents:
         since_8438b01.check(stand, is_imported=True)
+    if "since3b575af" in contents:
+        since_3b575af.check(stand)
     if "since11b5709" in contents:
         since_11b5709.check_imported(stand, contents["since11b5709"])
