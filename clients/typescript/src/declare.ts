@@ -1,4 +1,3 @@
-import { RequestError } from "./errors.js";
 import type { Http } from "./http.js";
 import { checkOptions } from "./known-options.js";
 import { hasField } from "./responses.js";
@@ -100,18 +99,12 @@ export function declaration(options: QueueOptions): object {
   // Only the broker can tell whether a period is new, and so turns retention on.
   const periods = [options.retentionSeconds, options.completedRetentionSeconds];
   const followsPeriods = options.retentionEnabled === undefined && periods.some(Boolean);
-  // A broker of 0.7.0 would turn encryption off for null.
-  return { ...options, encryptionEnabled: options.encryptionEnabled ?? undefined, ...(followsPeriods && { retentionEnabled: "auto" }) };
+  return followsPeriods ? { ...options, retentionEnabled: "auto" } : options;
 }
 
 export async function declareQueue(http: Http, queue: string, options: object): Promise<void> {
   const body = JSON.stringify({ queue, mode: "merge", labelsFromName: true, strict: true, options });
-  const { warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") }).catch(explain);
-  // The broker warns about options that defeat each other. One of 0.7.0 also warns that it does not know `strict`.
-  for (const warning of warnings) if (!warning.startsWith("strict ")) http.log.warn(`queue ${queue}: ${warning}`);
-}
-
-function explain(error: unknown): never {
-  if (!(error instanceof RequestError && /retentionEnabled must be a boolean, got \W+auto\b/.test(error.message))) throw error;
-  throw new RequestError("a broker of 0.7.0 cannot turn retention on by itself; pass retentionEnabled with the period", error.status);
+  const { warnings = [] } = await http.send<Configured>("POST", "/api/v1/configure", body, { accepts: hasField("options") });
+  // The broker warns about options that defeat each other.
+  for (const warning of warnings) http.log.warn(`queue ${queue}: ${warning}`);
 }

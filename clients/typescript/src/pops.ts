@@ -14,18 +14,18 @@ const RESPONSE_MS = 10_000;
 const LOGGED_QUEUES_MAX = 10_000;
 /** While a higher priority waits, lower ones get one in this many slots. */
 const SLOTS_PER_LOW_PRIORITY_SLOT = 5;
-const TOO_OLD = "the broker is too old: this client needs Regent 0.7.0 or newer to run a worker";
+const TOO_OLD = "the broker is too old: this client needs Regent 0.8.0 or newer to run a worker";
 
 interface Popped {
   leaseId: string;
   messages: Delivery[];
   ordered: boolean;
   conflation?: boolean;
-  /** A broker that omits it has granted the lease that the pop asked for. */
+  /** Only if the pop has left the choice to the queue. */
   leaseSeconds?: number;
   truncated?: boolean;
   unfinished?: "none" | "waiting" | "arriving";
-  /** In a pop by namespace, each message has its own. A broker that omits it is too old. */
+  /** In a pop by namespace, each message has its own. */
   retryLimit?: number;
   /** Only in a pop by namespace. */
   priority?: number;
@@ -91,7 +91,7 @@ export class Pops {
     if (popped) this.#checkConflation(popped);
     this.finding = this.#findingOf(popped);
     if (!popped?.messages.length) return undefined;
-    if (popped.retryLimit === undefined) {
+    if (popped.retryLimit === undefined || (settings.prefersLeaseTime && popped.leaseSeconds === undefined)) {
       // The error stops the worker, which then hands these jobs back.
       this.worker.report(new RegentError(TOO_OLD));
     } else {
@@ -109,7 +109,7 @@ export class Pops {
     return { lease, deliveries: popped.messages, isTruncated: popped.truncated === true };
   }
 
-  /** Only the broker's word counts as empty. It gives none during pop maintenance, or if it is older than this client. */
+  /** Only the broker's word counts as empty. It gives none during pop maintenance. */
   #findingOf(popped: Popped | undefined): Finding {
     this.#arrivingSince = popped?.unfinished === "arriving" ? Math.min(this.#arrivingSince, clock.now()) : Infinity;
     if (popped?.messages.length) return "jobs";

@@ -9,7 +9,7 @@ const ROUNDS_PER_LEASE = 12;
 
 interface Extended {
   success: boolean;
-  /** A broker that omits these has ignored the other leases. */
+  /** Only if the request has named other leases. */
   ended?: string[];
   locked?: string[];
 }
@@ -86,11 +86,10 @@ export class Renewals {
     const [first, ...others] = leases as [Lease, ...Lease[]];
     const body = JSON.stringify({ seconds: first.durationMs / 1000, otherLeaseIds: others[0] && others.map((lease) => lease.id) });
     const totalMs = Math.max(...leases.map((lease) => lease.expiresAt)) - sentAt;
-    const options = { purpose: "work", accepts: hasField("success"), totalMs, signal: closed } as const;
+    const options = { purpose: "work", accepts: hasField(others[0] ? "ended" : "success"), totalMs, signal: closed } as const;
     for (const lease of leases) for (const action of lease.beforeRenewal.splice(0)) action();
     try {
       const result = await http.send<Extended>("POST", `/api/v1/lease/${first.id}/extend`, body, options);
-      if (others[0] && !result.ended) return leases;
       const [ended, locked] = [new Set(result.ended ?? (result.success ? [] : [first.id])), new Set(result.locked)];
       for (const lease of leases) {
         if (ended.has(lease.id)) lease.end();

@@ -27,7 +27,8 @@ export class Suspects {
   /** Whether the jobs of a pop may run. */
   admit(lease: Lease, deliveries: Delivery[]): boolean {
     const [delivery] = deliveries;
-    if (!delivery || deliveries.length > 1 || !isSuspect(delivery)) return true;
+    // The broker also calls a job that keeps failing a suspect. Only a run without an outcome can have been a crash.
+    if (!delivery?.suspect || deliveries.length > 1 || delivery.attempt <= delivery.failures + 1) return true;
     const [{ worker }, { queue }, now] = [this, delivery, clock.now()];
     Suspects.#admitted = Suspects.#admitted.filter((one) => one.lease.users > 0 && now < one.lease.expiresAt);
     if (Suspects.#admitted.some((one) => one.worker !== worker || one.queue !== queue)) return false;
@@ -37,10 +38,4 @@ export class Suspects {
     }
     return true;
   }
-}
-
-/** A broker of 0.7.0 does not name its suspects, so earlier runs that were postponed look like crashes. */
-function isSuspect({ attempt, failures, suspect }: Delivery): boolean {
-  const unexplained = attempt - 1 - failures;
-  return unexplained > 0 && (suspect ?? unexplained > 1);
 }

@@ -176,7 +176,7 @@ describe("the network", { concurrency: true }, () => {
     const runs = [];
     await s.proxy((request) => void (runs.length > 0 && (request.path = request.path.replace("details=true", ""))));
     await s.push("a1", "b1", "c1");
-    await assert.rejects(s.work((job) => runs.push(job.id)), /needs Regent 0\.7\.0 or newer/);
+    await assert.rejects(s.work((job) => runs.push(job.id)), /needs Regent 0\.8\.0 or newer/);
     s.connect();
     assert.deepEqual([runs.length, (await s.receive(2)).length], [1, 2]);
   });

@@ -108,9 +108,4 @@ describe("an option works, or the call throws", { concurrency: true }, () => {
     assert.deepEqual(await stored(s.name), before);
     assert.equal(await isOnAfter({ completedRetentionSeconds: "1d", retentionSeconds: "8d" }), true);
   });
-
-  scenario("an older broker's refusal of a period names the remedy", async (s) => {
-    await s.proxy(() => [400, JSON.stringify({ error: 'retentionEnabled must be a boolean, got "auto"' }), "application/json"]);
-    await assert.rejects(s.queue.declare({ retentionSeconds: 60 }), { name: "RequestError", message: /pass retentionEnabled/ });
-  });
 });

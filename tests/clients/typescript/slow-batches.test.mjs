@@ -69,7 +69,7 @@ describe("a batch that waits", { concurrency: true }, () => {
     s.workBatch((jobs) => batches.push(jobs.map((job) => job.attempt)), { size: count + 1, waitMs: WAIT_MS, leaseSeconds: 6 });
     for (let index = 0; index <= count; index++) {
       await s.until(() => s.seen("pop").filter((pop) => pop.status === 200).length >= index);
-      if (index === count) await s.until(() => namedLeases(s).filter((id) => id === namedLeases(s)[0]).length > 2 * (s.isOld ? 3 : 2));
+      if (index === count) await s.until(() => namedLeases(s).filter((id) => id === namedLeases(s)[0]).length > 4);
       await admin.queue(s.name).push(index, { partition: index });
     }
     await s.settle();
@@ -80,11 +80,5 @@ describe("a batch that waits", { concurrency: true }, () => {
     await s.proxy();
     await collect(s, 30);
     assert.ok(3 * s.seen("lease").length < namedLeases(s).length, `${s.seen("lease").length} requests`);
-  });
-
-  scenario("they are renewed singly if the broker ignores the other leases", async (s) => {
-    s.isOld = true;
-    await s.proxy(({ body }) => body?.otherLeaseIds && [200, '{"success": true}', "application/json"]);
-    await collect(s, 5);
   });
 });
