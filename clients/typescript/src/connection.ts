@@ -83,7 +83,7 @@ export function driverFor(connection: Connection): Driver {
     return { name: "a transaction of Prisma 8", isSafe: always, execute: (sql, values) => connection.query(plan(sql, values)) };
   }
   if (has<PostgresTransaction>(connection, "unsafe")) {
-    const execute: Driver["execute"] = (sql, values) => connection.unsafe(sql, values);
+    const execute: Driver["execute"] = (sql, values) => sendNow(connection.unsafe(sql, values));
     return { name: "a transaction of postgres", isTransaction: has(connection, "savepoint"), execute };
   }
   if (has(connection, "query")) {
@@ -102,6 +102,9 @@ export function driverFor(connection: Connection): Driver {
     return { name: "a transaction of Kysely", isTransaction: connection.isTransaction, execute };
   }
   if (has<DrizzleTransaction>(connection, "execute", "rollback")) {
+    // Drizzle passes a savepoint on to `postgres` sooner than a statement.
+    const client = field(field(connection, "session"), "client");
+    if (has<PostgresTransaction>(client, "unsafe") && has(client, "savepoint")) return driverFor(client);
     const execute: Driver["execute"] = (sql, params) =>
       connection.execute({ getSQL: () => ({ toQuery: () => ({ sql, params }) }) } as never);
     return { name: "a transaction of Drizzle", isTransaction: true, execute };
@@ -114,6 +117,16 @@ export function driverFor(connection: Connection): Driver {
     return { name: "a transaction of Sequelize", isSafe: always, execute };
   }
   throw new TypeError(SUPPORTED);
+}
+
+/** A query of `postgres` is lazy, so a savepoint that begins after a push would overtake it, and its rollback would undo the push. */
+function sendNow(query: PromiseLike<unknown>): PromiseLike<unknown> {
+  if (has<{ run(): void; executed: unknown }>(query, "run") && query.executed === false) {
+    // Version 4 sends a savepoint immediately, whereas its public `execute` waits for a microtask.
+    query.executed = true;
+    query.run();
+  } else if (has<{ execute(): void }>(query, "execute")) query.execute();
+  return query;
 }
 
 /** Recent releases of `pg` report PostgreSQL's own status. It is outdated while another statement, such as a rollback, is under way. */

@@ -66,6 +66,18 @@ export function ormScenarios(name, transact, pools) {
   });
 }
 
+/** `nest(connection, body)` runs the body in a savepoint. */
+export function savepointScenario(name, transact, nest) {
+  scenario(`${name}: a push that is not awaited survives the rollback of a later savepoint`, async (s) => {
+    const fail = (connection) => s.queue.push("undone", { connection }).then(() => assert.fail("roll back"));
+    await transact(async (connection) => {
+      for (const data of [1, 2]) await Promise.all([s.queue.push(data, { connection }), assert.rejects(nest(connection, fail), /roll back/)]);
+      await s.queue.push(3, { connection });
+    });
+    assert.deepEqual((await s.receive(1)).map((job) => job.data), [1, 2, 3]);
+  });
+}
+
 /** No other test may use the library's pool meanwhile, because the late statements would join that test's transaction. */
 export function lateStatementsScenario(name, transact) {
   scenario(`${name}: after a rollback, a late push and a late ack fail`, async (s) => {

@@ -9,7 +9,7 @@ import postgres from "postgres";
 import postgres3 from "postgres3";
 import { Sequelize } from "sequelize";
 import { DataSource, EntitySchema } from "typeorm";
-import { lateStatementsScenario, ormScenarios } from "./orm.mjs";
+import { lateStatementsScenario, ormScenarios, savepointScenario } from "./orm.mjs";
 import { pool, scenario } from "./scenario.mjs";
 
 const url = process.env.DATABASE_URL;
@@ -55,18 +55,26 @@ describe("ORMs", { concurrency: 8 }, () => {
       assert.deepEqual((await pushes).map((push) => push.reason ?? push.value.status), ["staged", "staged"]);
       assert.deepEqual((await s.receive(2)).map((job) => job.data), [1, 2]);
     });
-    scenario(`Drizzle on ${driver}: a push survives the rollback of a savepoint that began beside it`, async (s) => {
-      const fail = (connection) => s.queue.push("undone", { connection }).then(() => assert.fail("roll back"));
-      await db.transaction(async (connection) => {
-        const push = s.queue.push(1, { connection });
-        // `postgres` lets a savepoint overtake any statement of the same tick. No answer can arrive during this wait.
-        if (driver === "postgres") await new Promise(process.nextTick);
-        await Promise.all([push, assert.rejects(connection.transaction(fail), /roll back/)]);
-        await s.queue.push(2, { connection });
-      });
-      assert.deepEqual((await s.receive(2)).map((job) => job.data), [1, 2]);
-    });
+    savepointScenario(`Drizzle on ${driver}`, (body) => db.transaction(body), (tx, body) => tx.transaction(body));
   }
+  for (const [name, db] of Object.entries({ postgres: sql, "postgres 3": sql3 })) {
+    savepointScenario(name, (body) => db.begin(body), (tx, body) => tx.savepoint(body));
+  }
+  savepointScenario("Drizzle on postgres 3", (body) => drizzleOnPostgres(sql3).transaction(body), (tx, body) => tx.transaction(body));
+  savepointScenario("Knex", (body) => knex.transaction(body), (tx, body) => tx.transaction(body));
+  savepointScenario("Sequelize", (body) => sequelize.transaction(body), (transaction, body) => sequelize.transaction({ transaction }, body));
+  savepointScenario("TypeORM", (body) => typeorm.transaction(body), (tx, body) => tx.transaction(body));
+  savepointScenario(
+    "Kysely",
+    async (body) => {
+      const tx = await kysely.startTransaction().execute();
+      await body(tx).finally(() => tx.commit().execute());
+    },
+    async (tx, body) => {
+      const inner = await tx.savepoint("step").execute();
+      await body(inner).finally(() => inner.rollbackToSavepoint("step").execute());
+    },
+  );
   scenario("postgres and Kysely: a push that is not awaited precedes the commit", async (s) => {
     const pushes = [];
     const push = (data, connection) => pushes.push(s.queue.push(data, { connection }));
