@@ -2,6 +2,7 @@
 import http from "node:http";
 import https from "node:https";
 import { isIP } from "node:net";
+import { clearTimeout, setTimeout } from "./clock.js";
 import { field, type Reply } from "./responses.js";
 
 /** The package's types do not import those of Node.js, which an application may lack. */
@@ -46,6 +47,10 @@ export type Transport = (url: string, request: Request, attempt: Attempt) => Pro
 const NODE_HEADERS = ["host", "keep-alive"];
 /** The global agent closes an idle connection after the same time. */
 const IDLE_MS = 5000;
+/** A smaller body is written in one step, before a server can refuse it. */
+const LARGE_BYTES = 64 << 10;
+/** A server may ignore `Expect`. */
+const CONTINUE_MS = 1000;
 
 /** `fetch` is not the default, because it never gives up an HTTP/2 connection that has died, and because frameworks cache it. */
 export function transportFor({ protocol, hostname, port }: URL, { ca, agent: given, fetch }: TransportOptions): Transport {
@@ -121,8 +126,7 @@ function defaultAgent({ globalAgent, Agent }: NodeModule): http.Agent | undefine
 }
 
 function nodeTransport(module: NodeModule, options: https.RequestOptions): Transport {
-  return (url, { method, headers: given, body = "" }, attempt) => {
-    const content = Buffer.from(body);
+  function send(url: string, { method, headers: given }: Request, content: Buffer, attempt: Attempt): Promise<Reply> {
     // Some firewalls refuse a request without a user agent.
     const headers: http.OutgoingHttpHeaders = { "user-agent": "node", ...given, "accept-encoding": "identity" };
     if (content.length > 0) headers["content-length"] = content.length;
@@ -146,7 +150,27 @@ function nodeTransport(module: NodeModule, options: https.RequestOptions): Trans
           if (status >= 300 && !request.writableFinished) request.destroy();
         });
       });
-      request.on("error", reject).end(content);
+      request.on("error", reject);
+      if (given.expect) sendWhenAsked(request, content);
+      else request.end(content);
+    });
+  }
+
+  return (url, request, attempt) => {
+    const content = Buffer.from(request.body ?? "");
+    const reply = send(url, request, content, attempt);
+    if (content.length < LARGE_BYTES) return reply;
+    return reply.catch((error: unknown) => {
+      if (field(error, "syscall") !== "write" || attempt.abortedBy) throw error;
+      // A server that refuses a body may close the connection, and Node.js then discards its response. This time, it can respond first.
+      return send(url, { ...request, headers: { ...request.headers, expect: "100-continue" } }, content, attempt);
     });
   };
+}
+
+function sendWhenAsked(request: http.ClientRequest, content: Buffer): void {
+  const send = () => void (request.writableEnded || request.end(content));
+  const timer = setTimeout(send, CONTINUE_MS);
+  const cancel = () => clearTimeout(timer);
+  request.on("continue", send).on("response", cancel).on("close", cancel);
 }
