@@ -6,6 +6,7 @@ import { DeadLetter, RetryLater, UnavailableError } from "./errors.js";
 import type { Failure } from "./job.js";
 import type { Delivery, Lane, Lease } from "./lease.js";
 import type { Postponements } from "./postponements.js";
+import { retryLimitOf, type Settings } from "./work-options.js";
 
 /** What became of a job that was not completed. */
 export interface Nack {
@@ -31,6 +32,8 @@ interface Result {
 interface Ack {
   json: string;
   lane: Lane;
+  /** That of a completed job. */
+  offset?: number;
   /** Set if the sender expects a rejection, which then says nothing about the lane. */
   resolve?: (verdict: Verdict) => void;
   isDone: boolean;
@@ -41,11 +44,15 @@ export const INTERRUPTED: Nack = { status: "retry" };
 const RETRY_INTERVAL_MS = 500;
 /** Acks for which nothing waits leave this long after the previous request. */
 const PERIOD_MS = 20;
+/** The broker shortens its own retry delays by up to this share too, so that jobs which failed together do not return together. */
+const JITTER = 0.2;
 
-export function nackFor({ error: thrown, isShared }: Failure, failures: number, retryDelaysMs: readonly number[]): Nack {
+export function nackFor({ error: thrown, isShared }: Failure, failures: number, { retryDelaysMs, isSet }: Settings): Nack {
   if (thrown instanceof RetryLater) return { status: "retry", delayMs: Math.ceil(thrown.delayMs) };
   if (thrown instanceof DeadLetter && !isShared) return { status: "dlq", error: errorText(thrown) };
-  return { status: "failed", error: errorText(thrown), fallbackDelayMs: retryDelaysMs[failures] ?? retryDelaysMs.at(-1) };
+  const fallbackDelayMs = retryDelaysMs[failures] ?? retryDelaysMs.at(-1) ?? 0;
+  const delayMs = isSet.retryDelaysMs ? Math.ceil(fallbackDelayMs * (1 - JITTER * Math.random())) : undefined;
+  return { status: "failed", error: errorText(thrown), delayMs, fallbackDelayMs };
 }
 
 /** Sends a worker's acks in the background and in order, and repeats those that failed for a transient reason. */
@@ -88,12 +95,22 @@ export class Acks {
     this.unconfirmed++;
     // Before the pause, the broker would deliver the jobs that are handed back again.
     this.postponements.afterPause(delivery, () => {
-      const ack: Ack = { lane, resolve, json: ackJson(delivery, this.postponements.shorten(delivery, nack)), isDone: false };
+      const json = this.#json(lane, delivery, this.postponements.shorten(delivery, nack));
+      const ack: Ack = { lane, offset: nack ? undefined : delivery.offset, resolve, json, isDone: false };
       if (lane.mayBeLocked) return this.#lockedBatcher.add(ack);
       this.#latest = ack;
       this.#batcher.add(ack);
       if (nack || !this.#mayWait(lane.lease)) this.hurry();
     });
+  }
+
+  /** The offset names the message exactly, even if its id repeats or has expired. */
+  #json(lane: Lane, delivery: Delivery, nack?: Nack): string {
+    const { transactionId, partitionId, leaseId, offset } = delivery;
+    const ack = { transactionId, partitionId, leaseId, offset };
+    if (nack) return JSON.stringify({ ...ack, ...nack, keepLease: true, keepOrder: true, retryLimit: retryLimitOf(this.worker.settings) });
+    // The handler's own ack of a later job can overtake this one and end the lease. The broker must not report that as a late ack.
+    return JSON.stringify(delivery === lane.deliveries.at(-1) ? ack : { ...ack, probe: true });
   }
 
   /** The next pop waits for the acks in a namespace and with `untilEmpty`. An ack also makes a renewal that is due unnecessary. */
@@ -139,7 +156,7 @@ export class Acks {
         again.push(ack);
       } else if (ack.resolve) {
         ack.resolve(verdict);
-      } else if (verdict !== "accepted" && verdict !== "already_completed") {
+      } else if (verdict !== "accepted" && verdict !== "already_completed" && !isCovered(ack)) {
         ack.lane.lost = true;
         rejections.add(result.error);
       }
@@ -154,8 +171,7 @@ function longestLeaseMs(acks: Ack[]): number {
   return acks.reduce((longest, { lane }) => Math.max(longest, lane.lease.durationMs), 0);
 }
 
-/** The offset names the message exactly, even if its id repeats or has expired. */
-function ackJson({ transactionId, partitionId, leaseId, offset }: Delivery, nack?: Nack): string {
-  const ack = { transactionId, partitionId, leaseId, offset };
-  return JSON.stringify(nack ? { ...ack, ...nack, keepLease: true } : ack);
+/** Whether the handler has acknowledged a later job of the lane by itself. That ack completes this job too, or is refused as well. */
+function isCovered({ lane, offset }: Ack): boolean {
+  return offset !== undefined && offset < (lane.ownAckOffset ?? -1);
 }

@@ -21,6 +21,8 @@ export interface ClientOptions extends HttpOptions {
   messageHeaders?: () => Record<string, string> | undefined;
   /** Refuses a `connection` that is not in a transaction, such as one whose transaction has already rolled back. Default: true. */
   requireTransaction?: boolean;
+  /** Lets a broker without its database spool pushes to an ordered queue, which can change their order. Default: they are retried. */
+  spoolOrdered?: boolean;
 }
 
 type Method = "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
@@ -36,6 +38,7 @@ const CLIENT_OPTIONS = [
   "logger",
   "messageHeaders",
   "requireTransaction",
+  "spoolOrdered",
 ] satisfies (keyof ClientOptions)[];
 
 /** A client of a Regent broker. Create one per process. It needs no closing. */
@@ -49,7 +52,7 @@ export class Regent {
     const log = new Log(options.logger ?? STANDARD_ERROR);
     const receipts = new Receipts(log, flag("requireTransaction", options.requireTransaction), new ClientTenant(options));
     this.#services = { http: new Http(options, log), receipts };
-    this.#outbox = new Outbox(this.#services, options.messageHeaders);
+    this.#outbox = new Outbox(this.#services, flag("spoolOrdered", options.spoolOrdered) ?? false, options.messageHeaders);
     outboxes.set(this, this.#outbox);
   }
 

@@ -1,5 +1,6 @@
 // Combines the application's parser, wrapper and handler into one function.
 import { types } from "node:util";
+import { unwrapBytes } from "./bytes.js";
 import type { BatchJob, DeliveredJob, RunningJob } from "./job.js";
 import type { Around } from "./work-options.js";
 
@@ -22,7 +23,7 @@ export function singleHandler<T>(handler: (job: DeliveredJob<T>) => unknown, par
     return handler(job);
   };
   return (jobs) => {
-    if (parse) parseAll(jobs, parse);
+    parseAll(jobs, parse);
     const job = jobs[0] as DeliveredJob<T> & RunningJob;
     return around ? wrap(job, job, run, around) : run(job);
   };
@@ -31,7 +32,7 @@ export function singleHandler<T>(handler: (job: DeliveredJob<T>) => unknown, par
 export function batchHandler<T>(handler: (jobs: BatchJob<T>[]) => unknown, parse?: Parse<T>, around?: Around<BatchJob<T>[]>): Handler {
   checkFunctions(handler, around);
   return (jobs) => {
-    if (parse) parseAll(jobs, parse);
+    parseAll(jobs, parse);
     const runnable = jobs.filter((job) => !job.blocked) as (BatchJob<T> & RunningJob)[];
     if (!runnable[0]) return undefined;
     return around ? wrap<BatchJob<T>[]>(runnable, runnable[0], handler, around) : handler(runnable);
@@ -50,10 +51,11 @@ export function parseWith<T>(parser: Parser<T>): Parse<T> {
   throw new TypeError("the second argument of queue must be a function that parses a payload, or a schema; pass options to declare");
 }
 
-function parseAll(jobs: RunningJob[], parse: Parse<unknown>): void {
+function parseAll(jobs: RunningJob[], parse?: Parse<unknown>): void {
   for (const job of jobs) {
     try {
-      job.data = parse(job.data);
+      job.data = unwrapBytes(job.data, job.delivery.headers);
+      if (parse) job.data = parse(job.data);
     } catch (error) {
       job.fail(error);
     }

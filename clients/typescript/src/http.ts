@@ -11,7 +11,7 @@ import { transportFor, type Attempt, type Transport, type TransportOptions } fro
 export interface HttpOptions extends TransportOptions {
   /** The broker, or several brokers of one database to fail over between. Default: `REGENT_URL`, or `http://127.0.0.1:6632`. */
   url?: string | readonly string[];
-  /** A bearer token, or a function that is called for each request. Default: `REGENT_TOKEN`. */
+  /** A bearer token, or a function that is called for each request. Default: one in `headers`, or `REGENT_TOKEN`. */
   token?: string | (() => string | Promise<string>);
   /** Further HTTP headers, such as `x-queen-tenant`. */
   headers?: Record<string, string>;
@@ -28,7 +28,12 @@ interface SendOptions extends Expectation {
   idempotent?: boolean;
   /** Sees the response's body as it arrives. Each piece restarts the attempt's timeout. */
   onData?: (chunk: Uint8Array) => void;
+  /** Sees each successful response. It throws an `UnavailableError` if the request must be repeated for a part of its items. */
+  onResponse?: (response: unknown) => void;
 }
+
+/** A function gives each attempt its own text. */
+type PerAttempt = string | (() => string);
 
 interface Broker {
   /** It has no credentials, so it can be logged. */
@@ -50,7 +55,7 @@ export class Http {
   readonly timeoutMs: number;
   readonly #options: HttpOptions;
   readonly #brokers: Broker[];
-  /** Without its database, a broker fails other requests but spools pushes. Those keep their order only within one spool. */
+  /** Without its database, a broker fails other requests but may spool pushes. Those keep their order only within one spool. */
   readonly #current = { push: 0, work: 0, other: 0 };
   #hasSucceeded = false;
 
@@ -72,14 +77,14 @@ export class Http {
   /** Whether both send to the same brokers, with the same token and tenant. */
   sendsLike(other: Http): boolean {
     const route = (http: Http) => {
-      const { token, headers } = http.#options;
-      return [http.#brokers.map(({ url }) => url).sort(), token ?? process.env.REGENT_TOKEN, new Headers(headers).get("x-queen-tenant")];
+      const tenant = new Headers(http.#options.headers).get("x-queen-tenant");
+      return [http.#brokers.map(({ url }) => url).sort(), tokenOf(http.#options), tenant];
     };
     return this === other || isDeepStrictEqual(route(this), route(other));
   }
 
-  /** Returns the parsed response, or undefined if it has no body. A function as `target` gives each attempt its path. */
-  async send<R>(method: string, target: string | (() => string), body?: string, options: SendOptions = {}): Promise<R> {
+  /** Returns the parsed response, or undefined if it has no body. */
+  async send<R>(method: string, target: PerAttempt, content?: PerAttempt, options: SendOptions = {}): Promise<R> {
     const { totalMs = this.timeoutMs, idempotent = true, attemptMs = idempotent ? totalMs / 2 : totalMs } = options;
     const { purpose = "other", signal } = options;
     const deadline = clock.now() + totalMs;
@@ -88,11 +93,13 @@ export class Http {
       const index = this.#current[purpose];
       const broker = this.#brokers[index] as Broker;
       const path = typeof target === "string" ? target : target();
+      const body = typeof content === "function" ? content() : content;
       const request = `${method} ${broker.url}${path.replace(/\?.*/, "")}`;
       try {
         const reply = await withTimeout(attemptMs, options, (attempt) => this.#attempt(request, broker, method, path, body, attempt));
         const response = readResponse(request, reply, options);
         this.#hasSucceeded = true;
+        options.onResponse?.(response);
         return response as R;
       } catch (thrown) {
         signal?.throwIfAborted();
@@ -146,7 +153,7 @@ export class Http {
   }
 
   async #token(attempt: Attempt): Promise<string | undefined> {
-    const { token = process.env.REGENT_TOKEN } = this.#options;
+    const token = tokenOf(this.#options);
     if (typeof token !== "function") return token;
     try {
       return await Promise.race([token(), new Promise<never>((_, reject) => (attempt.onAbort = reject))]);
@@ -154,6 +161,13 @@ export class Http {
       throw new TokenError(`the token function failed: ${errorText(cause)}`, undefined, 0, { cause });
     }
   }
+}
+
+/** The token that decides the client's tenant. */
+export function tokenOf({ token, headers }: Pick<HttpOptions, "token" | "headers">): HttpOptions["token"] {
+  if (token !== undefined) return token;
+  const { authorization } = checkedHeaders(headers);
+  return authorization ? /^Bearer +(.+)/i.exec(authorization)?.[1] : process.env.REGENT_TOKEN;
 }
 
 /** Leaves time for several more attempts. */

@@ -4,7 +4,7 @@ import type { WorkerContext } from "./context.js";
 import { TransactionError, ungroup } from "./errors.js";
 import { copy, encode } from "./json.js";
 import type { Delivery, Lane } from "./lease.js";
-import { checkSenders, ORIGINAL_ID_HEADER, withoutWait, type Message } from "./message.js";
+import { checkSenders, ORIGINAL_ID_HEADER, visibleHeaders, type Message } from "./message.js";
 import type { Evaluate } from "./receipts.js";
 import { hasField } from "./responses.js";
 import { ackAfter, ackBatchAfter, ackInTransaction, ROLLED_BACK, UNDECIDED } from "./sql.js";
@@ -116,7 +116,7 @@ export class RunningJob implements BatchJob {
     // A handler may change what it receives, and a half must get the job as it was delivered.
     const { data, headers } = this.mayRunAgain ? copy({ data: delivery.data, headers: delivery.headers }) : delivery;
     this.data = data;
-    this.headers = withoutWait(headers) ?? {};
+    this.headers = visibleHeaders(headers) ?? {};
     this.queue = delivery.queue ?? worker.settings.source.name;
     this.id = this.headers[ORIGINAL_ID_HEADER] ?? delivery.transactionId;
     this.partition = delivery.partition;
@@ -323,6 +323,7 @@ export class RunningJob implements BatchJob {
     this.#checkMayAck();
     if (this.#previous?.ownAck === "none") this.#refuseAck("so acknowledge each job of an ordered partition, in order");
     if (this.ownAck === "none" || this.ownAck === "tried") this.ownAck = state;
+    this.#lane.ownAckOffset = this.delivery.offset;
   }
 
   #refuseAck(detail: string): never {

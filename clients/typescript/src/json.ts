@@ -58,6 +58,15 @@ function isClassInstance(value: object): boolean {
   return !Array.isArray(value) && prototype !== null && Object.getPrototypeOf(prototype) !== null;
 }
 
+/** Only the source of a class shows its private fields. An instance of a class without any fields is rightly sent as `{}`. */
+function hasOnlyPrivateFields(value: object): boolean {
+  if (!isClassInstance(value) || Object.keys(value).length > 0) return false;
+  for (let type: unknown = value.constructor; typeof type === "function"; type = Object.getPrototypeOf(type)) {
+    if (Function.prototype.toString.call(type).includes("this.#")) return true;
+  }
+  return false;
+}
+
 /** Names a value that would not arrive. JSON.stringify has already applied its `toJSON`. */
 function lossOf(value: unknown, parent: Record<string, unknown>, key: string): string | undefined {
   if (value === undefined) return Array.isArray(parent) ? "undefined in an array" : undefined;
@@ -68,7 +77,8 @@ function lossOf(value: unknown, parent: Record<string, unknown>, key: string): s
   if (typeof value === "function" || typeof value === "symbol") return `a ${typeof value}`;
   if (typeof value !== "object" || Array.isArray(value)) return undefined;
   const kind = Object.prototype.toString.call(value).slice("[object ".length, -1);
-  if (kind === "Object" || types.isBoxedPrimitive(value)) return undefined;
+  if (kind === "Object") return hasOnlyPrivateFields(value) ? "an object that has only private fields" : undefined;
+  if (types.isBoxedPrimitive(value)) return undefined;
   const isOpaque = kind === "Error" || Symbol.iterator in value || Object.keys(value).length === 0;
   return isOpaque ? `a value of the type ${kind}` : undefined;
 }

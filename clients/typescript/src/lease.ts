@@ -19,7 +19,7 @@ export interface Delivery {
   deadLettersBefore?: number;
   /** Only in a pop by namespace. */
   queue?: string;
-  /** That of the message's queue. */
+  /** `Infinity` if there is none. */
   retryLimit: number;
 }
 
@@ -33,6 +33,8 @@ export interface Lane {
   lost: boolean;
   /** The first job for which a batch handler has called `fail`. */
   firstFailed?: number;
+  /** The latest job that the handler has tried to acknowledge by itself. */
+  ownAckOffset?: number;
   /** An abandoned handler has called `ack`, and its transaction may still be open. */
   mayBeLocked?: boolean;
 }
@@ -44,6 +46,8 @@ const RENEWAL_GAP_MS = 100;
 export class Lease {
   expiresAt: number;
   renewAt: number;
+  /** The lease may have expired before its response arrived. Its jobs start only after a renewal has succeeded. */
+  isDoubtful: boolean;
   /** Its jobs do not start earlier. */
   startAt = -Infinity;
   /** The number of unfinished lanes and unconfirmed acks. The lease is renewed until none is left. */
@@ -52,25 +56,33 @@ export class Lease {
   priority = 0;
   /** Whether the broker knows of nothing that waits for its acks. */
   acksMayWait = false;
+  /** When the latest successful renewal was sent. */
+  renewedAt: number | undefined;
   /** When the latest of its lanes ended. */
   laneEndedAt: number;
   /** Actions that are needed only if the lease outlives the lane that added them. */
   readonly beforeRenewal: (() => void)[] = [];
 
+  /** A lease is only as young as its request, because the response can have been held up for any time. */
   constructor(
     readonly id: string,
     readonly ordered: boolean,
     readonly durationMs: number,
     readonly receivedAt = clock.now(),
+    requestedAt = receivedAt,
   ) {
     this.laneEndedAt = receivedAt;
-    this.expiresAt = receivedAt + durationMs;
-    this.renewAt = receivedAt + durationMs / 3;
+    // A long poll looks the same as a late response, and its lease is new, so only the broker can tell.
+    this.isDoubtful = receivedAt - requestedAt > durationMs / 3;
+    this.expiresAt = (this.isDoubtful ? receivedAt : requestedAt) + durationMs;
+    this.renewAt = this.isDoubtful ? -Infinity : receivedAt + durationMs / 3;
   }
 
   /** Records a renewal. A lease that has ended stays so, because its handlers have been interrupted. */
   extend(sentAt: number, now: number): void {
     if (this.expiresAt === -Infinity) return;
+    this.isDoubtful = false;
+    this.renewedAt = sentAt;
     this.expiresAt = sentAt + this.durationMs;
     this.renewAt = Math.max(sentAt + this.durationMs / 3, now + RENEWAL_GAP_MS);
   }

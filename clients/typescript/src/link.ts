@@ -24,8 +24,7 @@ interface Download {
 
 export class Link {
   #bytesMax = FIRST_BYTES_MAX;
-  /** The broker would otherwise lease and read many messages that the response has no room for. */
-  #messagesMax = Infinity;
+  #requestedAt = 0;
   #download: Download | undefined;
 
   /** `keepAlive` must renew a lease for as long as it has users. */
@@ -38,8 +37,8 @@ export class Link {
   begin(batch: number): string {
     const broken = this.end();
     if (broken?.lease) this.#bytesMax = Math.max(Math.min(this.#bytesMax, broken.bytes / 2), BYTES_MIN);
-    const messages = Math.min(batch, this.#messagesMax);
-    return `&batch=${messages}&partitions=${messages}&maxBytes=${Math.round(this.#bytesMax)}`;
+    this.#requestedAt = clock.now();
+    return `&batch=${batch}&partitions=${batch}&maxBytes=${Math.round(this.#bytesMax)}`;
   }
 
   readonly onData = (chunk: Uint8Array): void => {
@@ -51,16 +50,15 @@ export class Link {
     if (download.head) this.#readHead(download, download.head);
   };
 
-  /** Learns from a complete response, and dates its lease by the start of the download or the latest renewal. */
-  complete(lease: Lease, messages: number): void {
+  /** Learns from a complete response, and returns when the latest request that granted or renewed its lease was sent. */
+  complete(): number {
     const download = this.end();
-    if (!download) return;
-    const { startedAt, endedAt, bytes } = download;
-    lease.extend(Math.max(startedAt, (download.lease?.expiresAt ?? -Infinity) - lease.durationMs), -Infinity);
-    const carried = bytes * Math.min(DOWNLOAD_MS / (endedAt - startedAt), GROWTH_MAX);
-    this.#bytesMax = Math.max(carried, carried < bytes ? BYTES_MIN : this.#bytesMax);
-    const isLimiting = carried < GROWTH_MAX * bytes && 2 * bytes > this.#bytesMax;
-    this.#messagesMax = isLimiting ? Math.ceil((2 * messages * this.#bytesMax) / bytes) : Infinity;
+    if (download) {
+      const { startedAt, endedAt, bytes } = download;
+      const carried = bytes * Math.min(DOWNLOAD_MS / (endedAt - startedAt), GROWTH_MAX);
+      this.#bytesMax = Math.max(carried, carried < bytes ? BYTES_MIN : this.#bytesMax);
+    }
+    return download?.lease?.renewedAt ?? this.#requestedAt;
   }
 
   end(): Download | undefined {

@@ -1,6 +1,6 @@
 export interface Logger {
   warn(message: string): void;
-  /** Receives a job's last failure, with the error's stack. Default: `warn`. */
+  /** Receives a job's last failure, or the fourth if it has no retry limit, with the error's stack. Default: `warn`. */
   error?(message: string): void;
   /** Receives each queue that a worker for a namespace starts to serve. */
   info?(message: string): void;

@@ -1,5 +1,6 @@
 import { randomUUIDv7 } from "node:crypto";
 import { types } from "node:util";
+import { ENCODING_HEADER, wrapBytes } from "./bytes.js";
 import type { Http } from "./http.js";
 import { flag, optionalText, text, textHeaders, type Name } from "./values.js";
 
@@ -22,6 +23,7 @@ export interface MessageOptions {
 export interface Message<T = unknown> {
   readonly queue: string;
   readonly transactionId: string;
+  /** Bytes have been replaced by their text in base64. */
   readonly payload: T;
   readonly partition?: string;
   readonly headers?: Record<string, string>;
@@ -41,7 +43,7 @@ export interface PushResult {
 export const senders = new WeakMap<object, Http>();
 
 export const ORIGINAL_ID_HEADER = "queen-original-transaction-id";
-const WAIT_HEADER = "queen-wait";
+export const WAIT_HEADER = "queen-wait";
 /** The broker refuses these in a push, so a handler that passes `job.headers` on would fail for jobs from a replay or from SQS. */
 const BROKER_HEADERS = [ORIGINAL_ID_HEADER, "queen-only-group", "queen-send"];
 export const MESSAGE_OPTIONS = [
@@ -59,30 +61,33 @@ export function createMessage<T>(queue: string, payload: T, options: MessageOpti
   const key = options.key == null ? undefined : keyText(options.key);
   // JavaScript programs omit an id with `condition && id`.
   const id = (options.id as unknown) === false || Number.isNaN(options.id) ? undefined : optionalText("id", options.id);
-  checkPayload(payload);
+  const content = contentToSend(payload, options, commonHeaders);
   checkTiming(options);
   return {
     queue,
     // The broker deduplicates ids most cheaply if they contain their creation time.
     transactionId: id ?? randomUUIDv7(),
-    payload,
+    payload: content.payload as T,
     partition: optionalText("partition", options.partition),
-    headers: headersToSend(options, commonHeaders),
+    headers: content.headers,
     delayMs: delayMs && delayMs > 0 ? delayMs : undefined,
     ...(runAt && { deliverAt: runAt.toISOString() }),
     ...(key && { key }),
   };
 }
 
-export function headersToSend({ headers, waitForEarlier }: MessageOptions, commonHeaders?: Record<string, string>): Message["headers"] {
+type Content = Pick<Message, "payload" | "headers">;
+
+export function contentToSend(payload: unknown, { headers, waitForEarlier }: MessageOptions, commonHeaders?: Content["headers"]): Content {
+  checkPayload(payload);
   const [common, own] = [textHeaders("the result of messageHeaders", commonHeaders), textHeaders("headers", headers)];
   const given = without(common ? { ...common, ...own } : own, BROKER_HEADERS);
-  return flag("waitForEarlier", waitForEarlier) ? { ...given, [WAIT_HEADER]: "earlier" } : given;
+  return wrapBytes(payload, flag("waitForEarlier", waitForEarlier) ? { ...given, [WAIT_HEADER]: "earlier" } : given);
 }
 
-/** The headers that the application sees. If they included the wait, a handler that passes them on would make other jobs wait. */
-export function withoutWait(headers: Message["headers"]): Message["headers"] {
-  return without(headers, [WAIT_HEADER]);
+/** The headers that the application sees. The others describe one message, so a handler must not pass them on. */
+export function visibleHeaders(headers: Message["headers"]): Message["headers"] {
+  return without(headers, [WAIT_HEADER, ENCODING_HEADER]);
 }
 
 function without(headers: Message["headers"], names: string[]): Message["headers"] {
@@ -90,7 +95,7 @@ function without(headers: Message["headers"], names: string[]): Message["headers
   return Object.fromEntries(Object.entries(headers).filter(([name]) => !names.includes(name)));
 }
 
-export function checkPayload(payload: unknown): void {
+function checkPayload(payload: unknown): void {
   if (payload === undefined) throw new TypeError("data must be a JSON value, not undefined");
   if (senders.has(payload as object)) throw new TypeError("pass a prepared message to job.ackAndPush, or its data and options to push");
 }

@@ -25,10 +25,11 @@ export class Outbox {
 
   constructor(
     private readonly services: Services,
+    spoolOrdered: boolean,
     private readonly messageHeaders?: () => Record<string, string> | undefined,
   ) {
     this.#timers = new Timers(services.http);
-    this.#producer = new Producer(services.http);
+    this.#producer = new Producer(services.http, spoolOrdered);
   }
 
   message<T>(queue: string, data: T, options: MessageOptions): Message<T> {

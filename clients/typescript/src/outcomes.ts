@@ -8,6 +8,8 @@ import { isRetry, type Lane } from "./lease.js";
 
 /** A job that keeps postponing itself by 0 would otherwise run as fast as the broker can deliver it. */
 const REPEATED_DELAY_MIN_MS = 100;
+/** A job without a retry limit has no last failure, so the one after this many retries is logged as an error. */
+const QUIET_RETRIES = 3;
 
 /** Turns the end of a handler into acks. On an ordered queue, an ack also completes the earlier jobs of its lane. */
 export class Outcomes {
@@ -77,8 +79,8 @@ export class Outcomes {
   }
 
   #nack(job: RunningJob, failure: Failure): Nack {
-    const nack = nackFor(failure, job.failures, this.worker.settings.retryDelaysMs);
-    const isRepeated = nack.delayMs !== undefined && job.attempt > job.failures + 1;
+    const nack = nackFor(failure, job.failures, this.worker.settings);
+    const isRepeated = nack.status === "retry" && job.attempt > job.failures + 1;
     return isRepeated ? { ...nack, delayMs: Math.max(nack.delayMs ?? 0, REPEATED_DELAY_MIN_MS) } : nack;
   }
 
@@ -87,12 +89,13 @@ export class Outcomes {
     return this.worker.settings.batch && lane.lease.ordered && !(isRetry(lane) && index === 0) ? undefined : true;
   }
 
-  /** Error trackers collect errors, so only a failure that ends the job has that level. */
+  /** Error trackers collect errors, so only a failure that needs attention has that level. */
   #log(job: RunningJob, failure: Failure, isDeadLetter = false): void {
-    const level = isDeadLetter || job.isLastAttempt ? "error" : "warn";
+    const isLast = isDeadLetter || job.isLastAttempt;
+    const level = isLast || (job.delivery.retryLimit === Infinity && job.failures === QUIET_RETRIES) ? "error" : "warn";
     if (this.#logged[level].has(failure)) return;
     this.#logged[level].add(failure);
-    const failed = level === "error" ? "failed, and is not retried" : "failed";
+    const failed = isLast ? "failed, and is not retried" : level === "error" ? "keeps failing, and is retried without limit" : "failed";
     this.worker.http.log[level](`job ${job.id} of queue ${job.queue} ${failed}: ${errorDetails(failure.error)}`);
   }
 }

@@ -6,6 +6,7 @@ import { Lease, type Delivery, type Lane } from "./lease.js";
 import { Link } from "./link.js";
 import type { Renewals } from "./renewals.js";
 import { field } from "./responses.js";
+import { retryLimitOf } from "./work-options.js";
 
 export const POLL_MS = 20_000;
 /** With `untilEmpty`, a pop still waits briefly, because a push from SQL needs a moment to reach its queue. */
@@ -16,17 +17,17 @@ const LOGGED_QUEUES_MAX = 10_000;
 const SLOTS_PER_LOW_PRIORITY_SLOT = 5;
 const TOO_OLD = "the broker is too old: this client needs Regent 0.8.0 or newer to run a worker";
 
+/** A retry limit of null means none. A message has its own only where that differs from the response's. */
 interface Popped {
   leaseId: string;
-  messages: Delivery[];
+  messages: (Omit<Delivery, "retryLimit"> & { retryLimit?: number | null })[];
   ordered: boolean;
   conflation?: boolean;
   /** Only if the pop has left the choice to the queue. */
   leaseSeconds?: number;
   truncated?: boolean;
   unfinished?: "none" | "waiting" | "arriving";
-  /** In a pop by namespace, each message has its own. */
-  retryLimit?: number;
+  retryLimit?: number | null;
   /** Only in a pop by namespace. */
   priority?: number;
   higherPriority?: number;
@@ -45,6 +46,7 @@ export class Pops {
   /** What the latest pop has found. */
   finding: Finding = "pending";
   readonly #path: string;
+  readonly #startedAt = clock.now();
   readonly #waitMs: number;
   readonly #link: Link;
   readonly #loggedQueues = new Set<string>();
@@ -59,13 +61,16 @@ export class Pops {
     private readonly worker: WorkerContext,
     renewals: Renewals,
   ) {
-    const { source, group, start, leaseSeconds, prefersLeaseTime, maxDeliveries, untilEmpty, newestOnly } = worker.settings;
+    const { source, group, start, leaseSeconds, maxDeliveries, isSet, untilEmpty, newestOnly } = worker.settings;
+    const retryLimit = retryLimitOf(worker.settings);
     this.#waitMs = untilEmpty ? SHORT_POLL_MS : POLL_MS;
     this.#link = new Link(leaseSeconds, (lease) => renewals.add(lease));
     const query = [
       `consumerGroup=${encodeURIComponent(group)}&subscriptionMode=${start ?? "all&guardStart=true"}`,
       `conflation=${Boolean(newestOnly)}&strictConflation=true`,
-      `leaseSeconds=${leaseSeconds}${prefersLeaseTime ? "&preferLeaseTime=true" : ""}&details=true&fallbackMaxDeliveries=${maxDeliveries}`,
+      `leaseSeconds=${leaseSeconds}${isSet.leaseSeconds ? "" : "&preferLeaseTime=true"}&details=true`,
+      `keepOrder=true${retryLimit === undefined ? "" : `&retryLimit=${retryLimit}`}`,
+      `fallbackMaxDeliveries=${maxDeliveries}${isSet.maxDeliveries ? `&deliveryLimit=${maxDeliveries}` : ""}`,
       `wait=true&timeout=${this.#waitMs}${untilEmpty ? "&reportUnfinished=true" : ""}`,
     ];
     const name = encodeURIComponent(source.name);
@@ -75,6 +80,9 @@ export class Pops {
   async next(batch: number, held: Iterable<Lane>, signal: AbortSignal): Promise<Pop | undefined> {
     try {
       return await this.#pop(batch, held, signal);
+    } catch (error) {
+      const isGuard = error instanceof RequestError && error.status === 409 && !this.worker.settings.start;
+      throw isGuard ? new RequestError(`the worker's new group needs the option start: ${error.message}`, error.status) : error;
     } finally {
       this.#link.end();
     }
@@ -86,27 +94,36 @@ export class Pops {
     const { onData } = this.#link;
     const options = { purpose: "work", accepts: isPopped, totalMs, attemptMs: this.#waitMs + RESPONSE_MS, signal, onData } as const;
     const share = settings.source.kind === "namespace" ? `&lowPriorityBatch=${this.#lowPriorityBatch(held)}` : "";
-    const path = () => this.#path + this.#link.begin(batch) + share;
+    // Groups that were registered since this worker began have started together with it, and need no `start`.
+    const age = () => (settings.start ? "" : `&workerAgeMs=${Math.ceil(clock.now() - this.#startedAt)}`);
+    const path = () => this.#path + this.#link.begin(batch) + share + age();
     const popped = await http.send<Popped | undefined>("GET", path, undefined, options);
     if (popped) this.#checkConflation(popped);
     this.finding = this.#findingOf(popped);
     if (!popped?.messages.length) return undefined;
-    if (popped.retryLimit === undefined || (settings.prefersLeaseTime && popped.leaseSeconds === undefined)) {
-      // The error stops the worker, which then hands these jobs back.
-      this.worker.report(new RegentError(TOO_OLD));
-    } else {
-      for (const message of popped.messages) {
-        message.retryLimit ??= popped.retryLimit;
-        if (message.queue !== undefined) this.#logQueue(message.queue);
-      }
-    }
-    const lease = new Lease(popped.leaseId, popped.ordered, (popped.leaseSeconds ?? settings.leaseSeconds) * 1000);
-    this.#link.complete(lease, popped.messages.length);
+    const deliveries = this.#deliveriesOf(popped);
+    const durationMs = (popped.leaseSeconds ?? settings.leaseSeconds) * 1000;
+    const lease = new Lease(popped.leaseId, popped.ordered, durationMs, clock.now(), this.#link.complete());
     lease.priority = popped.priority ?? 0;
     lease.acksMayWait = popped.acksMayWait === true;
     this.#topPriority = popped.higherPriority ?? lease.priority;
     if (popped.higherPriority !== undefined) this.#takenAhead = lease;
-    return { lease, deliveries: popped.messages, isTruncated: popped.truncated === true };
+    return { lease, deliveries, isTruncated: popped.truncated === true };
+  }
+
+  #deliveriesOf(popped: Popped): Delivery[] {
+    const { http, settings } = this.worker;
+    if (popped.retryLimit === undefined || (!settings.isSet.leaseSeconds && popped.leaseSeconds === undefined)) {
+      // The error stops the worker, which then hands these jobs back.
+      this.worker.report(new RegentError(TOO_OLD));
+    } else if (settings.retryLimit !== undefined && settings.retryLimit !== (popped.retryLimit ?? Infinity)) {
+      http.log.warnOnce("the broker ignores the worker's retryLimit, which needs Regent 0.9.0 or newer");
+    }
+    for (const message of popped.messages) {
+      message.retryLimit = (message.retryLimit === undefined ? popped.retryLimit : message.retryLimit) ?? Infinity;
+      if (message.queue !== undefined) this.#logQueue(message.queue);
+    }
+    return popped.messages as Delivery[];
   }
 
   /** Only the broker's word counts as empty. It gives none during pop maintenance. */

@@ -3,16 +3,7 @@ import type { Services } from "./context.js";
 import { declaration, declareQueue, type QueueOptions } from "./declare.js";
 import type { Parse } from "./handler.js";
 import { checkOptions, type NoOptions } from "./known-options.js";
-import {
-  checkPayload,
-  headersToSend,
-  keyText,
-  MESSAGE_OPTIONS,
-  senders,
-  type Message,
-  type MessageOptions,
-  type PushResult,
-} from "./message.js";
+import { contentToSend, keyText, MESSAGE_OPTIONS, senders, type Message, type MessageOptions, type PushResult } from "./message.js";
 import type { Outbox } from "./outbox.js";
 import { JobSource } from "./source.js";
 import { lookUp, type JobStatus } from "./status.js";
@@ -94,11 +85,11 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
 
   /** Pushes `data` whenever the cron expression matches. It replaces the schedule of the same name, so it is safe at every start. */
   async schedule(name: Name, cron: string, data: Pushed, options: ScheduleOptions = {}): Promise<void> {
-    checkPayload(data);
     checkOptions("schedule", options, ["timeZone", "partition", "headers", "waitForEarlier"]);
     const [timerKey, partition] = [text("a schedule's name", name), optionalText("partition", options.partition)];
     const repeat = { cron, timeZone: options.timeZone };
-    const message = { txn: timerKey, payload: timerPayload(data), partition, headers: headersToSend(options) };
+    const { payload, headers } = contentToSend(data, options);
+    const message = { txn: timerKey, payload: timerPayload(payload), partition, headers };
     await this.outbox.changeSchedule({ op: "schedule", queue: this.name, timerKey, kind: "repeating", ...message, repeat });
   }
 

@@ -98,7 +98,10 @@ export class Renewals {
       return leases.filter((lease) => locked.has(lease.id));
     } catch (error) {
       // The request has already been retried for as long as the leases allow.
-      for (const lease of leases) lease.renewAt = Infinity;
+      for (const lease of leases) {
+        lease.renewAt = Infinity;
+        if (lease.isDoubtful) lease.end();
+      }
       this.worker.report(error);
       return [];
     }

@@ -19,6 +19,8 @@ interface Route<Item, Result> {
   send(items: Item[]): Promise<Result[]>;
   /** The statuses with which a single item can make the broker refuse the whole request. */
   refusals: readonly number[];
+  /** The error for the calls that wait behind these results, if the request has given up on some of them. */
+  outageIn?(results: Result[]): UnavailableError | undefined;
   itemsMax?: number;
   waitsForCompany?: boolean;
 }
@@ -69,6 +71,8 @@ export class SharedRequests<Item extends { json: string }, Result> {
       const results = await this.route.send(calls.map((call) => call.item));
       company?.noteResponse();
       calls.forEach((call, index) => call.resolve(results[index] as Result));
+      const outage = this.route.outageIn?.(results);
+      if (outage) throw outage;
     } catch (error) {
       if (calls.length > 1 && error instanceof RequestError && this.route.refusals.includes(error.status)) {
         // Nothing was stored. Halving finds the calls that caused the error, so that only those fail.

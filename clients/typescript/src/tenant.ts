@@ -1,5 +1,5 @@
 // Tells PostgreSQL for which tenant the client acts, so that it can refuse a connection of another one.
-import type { HttpOptions } from "./http.js";
+import { tokenOf, type HttpOptions } from "./http.js";
 
 const HEADER = "x-queen-tenant";
 const UUID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
@@ -20,7 +20,7 @@ export class ClientTenant {
 
   /** Returns a promise only until an asynchronous token function has succeeded. */
   describe(): Description | Promise<Description> {
-    const { token = process.env.REGENT_TOKEN } = this.#options;
+    const token = tokenOf(this.#options);
     if (typeof token !== "function") return this.#describe(token);
     const given = this.#token ?? token();
     const keep = (text: string) => this.#describe((this.#token = text));

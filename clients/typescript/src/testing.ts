@@ -1,10 +1,11 @@
 // Helps to test handlers and producers without a broker.
 import { randomUUID } from "node:crypto";
+import { unwrapBytes } from "./bytes.js";
 import type { Regent } from "./client.js";
 import type { BatchJob, DeliveredJob } from "./job.js";
 import { decode, encode } from "./json.js";
 import { checkOptions } from "./known-options.js";
-import { withoutWait, type Message, type MessageOptions } from "./message.js";
+import { visibleHeaders, WAIT_HEADER, type Message, type MessageOptions } from "./message.js";
 import { outboxes, recorders } from "./outbox.js";
 
 export interface CapturedPush extends MessageOptions {
@@ -81,8 +82,10 @@ export function capturePushes(regent: Regent): Capture {
 }
 
 function captured({ queue, transactionId: id, payload, deliverAt, ...others }: Message): CapturedPush {
-  const headers = withoutWait(others.headers);
-  const wait = headers !== others.headers && { waitForEarlier: true, headers: Object.keys(headers ?? {}).length > 0 ? headers : undefined };
-  const options = Object.entries({ ...others, ...wait, runAt: deliverAt && new Date(deliverAt) });
-  return { queue, id, data: decode(encode(payload)), ...Object.fromEntries(options.filter(([, value]) => value !== undefined)) };
+  const visible = visibleHeaders(others.headers);
+  const headers = visible === others.headers || Object.keys(visible ?? {}).length > 0 ? visible : undefined;
+  const waitForEarlier = others.headers?.[WAIT_HEADER] ? true : undefined;
+  const options = Object.entries({ ...others, headers, waitForEarlier, runAt: deliverAt && new Date(deliverAt) });
+  const data = unwrapBytes(decode(encode(payload)), others.headers);
+  return { queue, id, data, ...Object.fromEntries(options.filter(([, value]) => value !== undefined)) };
 }

@@ -9,7 +9,7 @@ const ON = /^\s*(true|1|yes|on)\s*$/i;
 /** Converts a name or an id, such as a row's number or an object with `toJSON`. */
 export function text(name: string, given: unknown): string {
   const value = typeof given === "object" ? unwrap(given) : given;
-  if (typeof value === "string") return value.toWellFormed();
+  if (typeof value === "string") return wellFormed(name, value);
   if (typeof value === "bigint" || typeof value === "boolean") return String(value);
   if (typeof value === "number" && Number.isFinite(value)) return String(value);
   throw new TypeError(`${name} must be a string or a number, not ${describe(value)}`);
@@ -18,12 +18,18 @@ export function text(name: string, given: unknown): string {
 /** Converts a partition or an id, which may be composite, such as `["shop", 7]`. An empty text counts as omitted, as in the broker. */
 export function optionalText(name: string, given: unknown): string | undefined {
   if (given == null) return undefined;
-  if (typeof given === "string") return given.toWellFormed() || undefined;
+  if (typeof given === "string") return wellFormed(name, given) || undefined;
   const value = typeof given === "object" ? unwrap(given) : given;
   // Other objects, such as a Map or a promise, would all get the same name.
   const isComposite = Array.isArray(value) || Object.prototype.toString.call(value) === "[object Object]";
   if (isComposite || Number.isFinite(value)) return jsonbText(JSON.parse(JSON.stringify(value, refuseOpaque(name))));
   return text(name, value) || undefined;
+}
+
+/** UTF-8 has no form for half of a surrogate pair. With a replacement, two ids could become the same, and one job would be dropped. */
+function wellFormed(name: string, value: string): string {
+  if (value.isWellFormed()) return value;
+  throw new TypeError(`${name} is not valid Unicode, because it has half of a surrogate pair, as after cutting through an emoji`);
 }
 
 /** A replacer that refuses instances with only hidden state, such as private fields, because they would all get the same name. */

@@ -9,7 +9,7 @@ interface CommonOptions {
   group?: string;
   /** How many calls of the handler run at a time. Default: 1. */
   concurrency?: number;
-  /** Whether a new, named group receives the messages that already exist. Default: `all`, unless that would repeat finished jobs. */
+  /** Whether a new group receives the messages that already exist. Default: `all`, but required if an older group has finished jobs. */
   start?: "all" | "new";
   /** How soon the jobs of a dead worker run again. A live worker renews its leases. Default: the queue's `leaseTime` if set, or 30. */
   leaseSeconds?: number;
@@ -17,9 +17,17 @@ interface CommonOptions {
   shutdownSeconds?: number;
   /** Interrupts a handler after this time, and fails its job. Default: no limit. */
   timeoutSeconds?: number;
-  /** The waits before retries if the queue has no `retryDelay`. The last repeats, and `[]` means none. Default: 2 s, 10 s, 50 s, and so on. */
+  /**
+   * How often a failed job is retried before it becomes a dead letter, or `Infinity`. Default: the queue's `retryLimit` if set.
+   * Otherwise a job in a named partition of an ordered queue has no limit, and any other job has 3 retries.
+   */
+  retryLimit?: number;
+  /** The waits before retries. The last repeats, and `[]` means none. Default: the queue's `retryDelay`, or 2 s, 10 s, 50 s, and so on. */
   retryDelaysMs?: readonly number[];
-  /** A job whose lease has expired this often becomes a dead letter, unless the queue has its own limit. 0 means never. Default: 5. */
+  /**
+   * A job whose lease has expired this often becomes a dead letter. 0 means never. Default: the queue's `maxDeliveries`, or 5.
+   * If neither is set, a named partition of an ordered queue is paused instead.
+   */
   maxDeliveries?: number;
   /** Returns when no job is ready or running: "empty" if none is left, and otherwise "pending". */
   untilEmpty?: boolean;
@@ -54,13 +62,13 @@ export interface SourceName {
   name: string;
 }
 
-type WithoutDefault = "start" | "timeoutSeconds" | "newestOnly" | "signal";
+type WithoutDefault = "start" | "timeoutSeconds" | "retryLimit" | "newestOnly" | "signal";
 
 /** Checked options, with their defaults. */
 export interface Settings extends Required<Omit<CommonOptions, WithoutDefault>>, Pick<CommonOptions, WithoutDefault> {
   source: SourceName;
-  /** Whether `leaseSeconds` is only the default, which gives way to a `leaseTime` that was set on the queue. */
-  prefersLeaseTime: boolean;
+  /** Whether the application has set these options. A default gives way to an option that was set on the queue. */
+  isSet: Record<"leaseSeconds" | "retryDelaysMs" | "maxDeliveries", boolean>;
   batch?: BatchLimits;
 }
 
@@ -71,6 +79,7 @@ export const WORK_OPTIONS = [
   "leaseSeconds",
   "shutdownSeconds",
   "timeoutSeconds",
+  "retryLimit",
   "retryDelaysMs",
   "maxDeliveries",
   "untilEmpty",
@@ -90,7 +99,7 @@ const RETRY_DELAYS_MS = Array.from({ length: 10 }, (_, failures) => Math.min(200
 
 /** An option that is null counts as omitted, because JavaScript programs pass unset variables that way. */
 export function workSettings(source: SourceName, options: CommonOptions): Settings {
-  const { timeoutSeconds, signal } = options;
+  const { timeoutSeconds, retryLimit, signal } = options;
   const newestOnly = flag("newestOnly", options.newestOnly);
   const group = options.group === "" ? DEFAULT_GROUP : (options.group ?? DEFAULT_GROUP);
   const start = options.start ?? undefined;
@@ -107,14 +116,19 @@ export function workSettings(source: SourceName, options: CommonOptions): Settin
     start,
     concurrency: integer("concurrency", options.concurrency ?? 1, 1),
     leaseSeconds: integer("leaseSeconds", options.leaseSeconds ?? 30, 1),
-    prefersLeaseTime: options.leaseSeconds == null,
     shutdownSeconds: within("shutdownSeconds", options.shutdownSeconds ?? 25, 0),
     timeoutSeconds: timeoutSeconds == null ? undefined : within("timeoutSeconds", timeoutSeconds, 0.001, TIMER_MAX_MS / 1000),
+    retryLimit: retryLimit == null || retryLimit === Infinity ? (retryLimit ?? undefined) : integer("retryLimit", retryLimit, 0),
     retryDelaysMs: delays.map((delay: number) => Math.ceil(within("each of retryDelaysMs", delay, 0, DELAY_MAX_MS))),
     maxDeliveries: integer("maxDeliveries", options.maxDeliveries ?? 5, 0),
     untilEmpty: flag("untilEmpty", options.untilEmpty) ?? false,
     newestOnly,
     signal,
+    isSet: {
+      leaseSeconds: options.leaseSeconds != null,
+      retryDelaysMs: options.retryDelaysMs != null,
+      maxDeliveries: options.maxDeliveries != null,
+    },
   };
 }
 
@@ -122,6 +136,11 @@ export function batchSettings(source: SourceName, options: CommonOptions & Parti
   const size = integer("size", options.size ?? 100, 1, POP_SIZE_MAX);
   const waitMs = within("waitMs", options.waitMs ?? 0, 0, TIMER_MAX_MS);
   return { ...workSettings(source, options), batch: { size, waitMs, halve: flag("halve", options.halve) ?? true } };
+}
+
+/** The worker's own retry limit, as pops and nacks name it. */
+export function retryLimitOf({ retryLimit }: Settings): number | "unlimited" | undefined {
+  return retryLimit === Infinity ? "unlimited" : retryLimit;
 }
 
 function within(name: string, value: number, min: number, max = Infinity): number {

@@ -43,9 +43,6 @@ export class Worker implements WorkerContext {
   readonly #suspects = new Suspects(this);
   #freeSlots: number;
   #polledAt = 0;
-  #tickedAt = 0;
-  /** The longest time since the latest pop began in which the process was frozen or its event loop blocked. */
-  #stallMs = 0;
   #stoppedAt: number | undefined;
   #batchTimer: NodeJS.Timeout | undefined;
   #wake: (() => void) | undefined;
@@ -143,8 +140,7 @@ export class Worker implements WorkerContext {
       const batch = this.#demand();
       if (batch === 0) continue;
       const endPop = this.drain?.beginPop(this);
-      this.#polledAt = this.#tickedAt = clock.now();
-      this.#stallMs = 0;
+      this.#polledAt = clock.now();
       this.#postponements.forget();
       const popped = await pops.next(batch, this.#backlog.open, this.#polling.signal);
       if (popped?.deliveries.length !== batch) this.#pace.decay();
@@ -171,9 +167,6 @@ export class Worker implements WorkerContext {
 
   #accept({ lease, deliveries, isTruncated }: Pop): void {
     const lanes = lease.split(deliveries);
-    this.#measureStall(lease.receivedAt);
-    // The response may have lain unread while the lease expired. Its jobs then start only after a renewal has succeeded.
-    if (this.#stallMs > lease.durationMs / 2) lease.renewAt = -Infinity;
     this.#renewals.add(lease);
     this.#backlog.flush = isTruncated;
     this.#pace.ordered = lease.ordered;
@@ -233,14 +226,8 @@ export class Worker implements WorkerContext {
     this.#handBack(this.#backlog.evict(this.settings.source.kind === "namespace" ? Infinity : now));
   }
 
-  #measureStall(now: number): void {
-    this.#stallMs = Math.max(this.#stallMs, now - this.#tickedAt - TICK_MS);
-    this.#tickedAt = now;
-  }
-
   #tick(): void {
     const now = clock.now();
-    this.#measureStall(now);
     // Waiting for a slow broker must not shrink the batches, which would load it even more.
     if (this.#freeSlots < this.settings.concurrency) this.#pace.decay();
     if (this.stopping && now - this.#polledAt > POP_GRACE_MS) this.#polling.abort();

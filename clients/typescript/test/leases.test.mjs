@@ -26,6 +26,11 @@ test("a renewal counts from its request, and a slow one leaves time to start job
   assert.deepEqual([isLost(lane, 39_999), isLost(lane, 40_001), lane.lease.renewAt > 25_000], [false, true, true]);
 });
 
+test("a lease counts from its request, and one that may have expired is renewed first", () => {
+  const [young, old] = [9000, 0].map((requestedAt) => new Lease("lease", true, 9000, 10_000, requestedAt));
+  assert.deepEqual([young.expiresAt, young.isDoubtful, old.renewAt, old.isDoubtful], [18_000, false, -Infinity, true]);
+});
+
 test("a late renewal does not revive a lease", () => {
   const [lane] = pop("a1");
   lane.lease.end();

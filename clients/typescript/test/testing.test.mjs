@@ -29,10 +29,12 @@ test("a follow-up is recorded with its option, and a test chooses its job's queu
   await regent.queue("export").pushMany([
     { data: 1, id: "a", waitForEarlier: true },
     { data: 2, id: "b", waitForEarlier: true, headers: { trace: "t" } },
+    { data: Uint8Array.of(0, 255, 1).subarray(1), id: "c" },
   ]);
   assert.deepEqual(pushed, [
     { queue: "export", id: "a", data: 1, waitForEarlier: true },
     { queue: "export", id: "b", data: 2, waitForEarlier: true, headers: { trace: "t" } },
+    { queue: "export", id: "c", data: Buffer.of(255, 1) },
   ]);
   const job = makeJob(1, { queue: "mail.urgent", deadLettersBefore: 2 });
   assert.deepEqual([job.queue, job.deadLettersBefore, makeJob(1).deadLettersBefore], ["mail.urgent", 2, 0]);

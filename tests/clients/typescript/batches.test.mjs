@@ -75,7 +75,7 @@ describe("batches", { concurrency: true }, () => {
   onBothKinds("a batch that loses its lease completes nothing", async (s) => {
     const runs = [];
     await s.queue.declare({ retryLimit: 0 });
-    await s.proxy(({ route }) => route === "lease" && [502, ""]);
+    await s.proxy(({ route }) => route === "lease" && runs.length === 2 && !runs[0].signal.aborted && [502, ""]);
     await s.push("a1", "a2");
     s.workBatch((jobs) => runs.push(...jobs) <= 2 && Promise.all(jobs.map(aborted)), { leaseSeconds: 4 });
     await s.settle();

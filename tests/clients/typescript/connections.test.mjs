@@ -103,6 +103,7 @@ describe("tenants", { concurrency: true }, () => {
   const token = (org) => `e30.${Buffer.from(JSON.stringify({ jti: OTHER, app: { org } })).toString("base64url")}.x`;
   const ways = {
     header: (tenant) => ({ headers: { "X-Queen-Tenant": tenant } }),
+    "header with a token": (tenant) => ({ headers: { Authorization: `Bearer ${token(tenant)}` } }),
     token: (tenant) => ({ token: token(tenant) }),
     "token function": (tenant) => ({ token: () => token(tenant) }),
     "asynchronous token function": (tenant) => ({ token: async () => token(tenant) }),

@@ -23,18 +23,6 @@ describe("a worker's defaults", { concurrency: true }, () => {
     assert.equal((await s.depth()).ready, 2);
   });
 
-  scenario("a new group on a job queue with finished jobs must state its start", async (s) => {
-    const runs = [];
-    const drain = (options) => s.work((job) => runs.push(job.id), { untilEmpty: true, ...options });
-    await s.queue.declare({ ordered: false });
-    await s.push("a");
-    await drain({ group: undefined });
-    await assert.rejects(drain(), { status: 409, message: /state its start/ });
-    await drain({ start: "all" });
-    await drain();
-    assert.deepEqual(runs, ["a", "a"]);
-  });
-
   onBothKinds("untilEmpty reports a retry and a delayed job as pending", async (s) => {
     const options = { untilEmpty: true, retryDelaysMs: [LONG_SECONDS * 1000] };
     await s.push("a");

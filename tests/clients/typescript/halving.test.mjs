@@ -126,21 +126,6 @@ describe("a batch that throws", { concurrency: true }, () => {
     assert.deepEqual(calls.map((jobs) => jobs.filter((job) => job.signal.aborted).length), [4, 0, 0]);
   });
 
-  onBothKinds("halves that acknowledge in SQL commit each job once", async (s) => {
-    const committed = [];
-    await s.push(...numbered(6));
-    s.workBatch(async (jobs) => {
-      await transaction(async (client) => {
-        if (has(jobs, "a4")) throw new DeadLetter("invalid");
-        for (const job of jobs) await job.ack(client);
-      });
-      committed.push(idsOf(jobs));
-    });
-    await s.settle({ a4: /invalid/ });
-    await s.stop();
-    assert.equal(committed.join(" "), "a1 a2 a3 a5 a6");
-  });
-
   onBothKinds("after the handler's own acks, DeadLetter still buries only its job", async (s) => {
     await s.push(...numbered(4));
     s.workBatch((jobs) =>

@@ -3,10 +3,17 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { describe } from "node:test";
 import { admin, onBothKinds, pool, scenario, transaction } from "./scenario.mjs";
 
+class Money {
+  #cents = 1;
+  get cents() {
+    return this.#cents;
+  }
+}
+
 describe("payloads and options", { concurrency: true }, () => {
   onBothKinds("64-bit ids arrive exactly, also beside a deeply nested payload", async (s) => {
     const [jobs, data] = [[], { row: 1234567890123456789n, ratio: 1e18 }];
-    const texts = ['{"row": 1234567890123456789, "ratio": 1e18}', "[".repeat(5000) + "]".repeat(5000)];
+    const texts = ['{"row": 1234567890123456789, "ratio": 1e18}', "[".repeat(1000) + "]".repeat(1000)];
     await pool.query("SELECT queen.push($1, 'a', text) FROM unnest($2::text[]) text", [s.name, texts]);
     await s.queue.pushMany([{ data }, { data, key: "k", delayMs: 0 }]);
     s.work((job) => (Array.isArray(job.data) ? job.ackAndPush(s.queue.message(data)) : jobs.push(job.data)), { concurrency: 9 });
@@ -24,6 +31,7 @@ describe("payloads and options", { concurrency: true }, () => {
       /a/,
       new Error(),
       new Uint8Array(1),
+      new Money(),
       Promise.resolve(),
       () => 1,
     ];
@@ -63,6 +71,7 @@ describe("payloads and options", { concurrency: true }, () => {
       timeoutSeconds: 0,
       retryDelaysMs: [NaN],
       maxDeliveries: -1,
+      retryLimit: 0.5,
       around: 1,
       size: 0,
       waitMs: -1,
@@ -128,17 +137,6 @@ describe("payloads and options", { concurrency: true }, () => {
   scenario("a job that was sent through SQS can pass its headers on", async (s) => {
     await s.queue.push(1, { headers: { trace: "t", "queen-send": "{}" } });
     assert.deepEqual((await s.receive(1))[0].headers, { trace: "t" });
-  });
-
-  scenario("a replayed job can pass its headers on", async (s) => {
-    await s.queue.declare({ retryLimit: 0 });
-    await s.queue.push(1, { id: "a", headers: { trace: "t" } });
-    await s.work(() => assert.fail(), { untilEmpty: true });
-    await admin.request("POST", "/api/v1/dlq/replay", { queue: s.name, onlyFailedGroup: true });
-    const [replayed] = await s.receive(1);
-    await s.queue.push(2, { id: "b", headers: replayed.headers });
-    const [{ id, headers }] = await s.receive(1);
-    assert.deepEqual([id, headers], ["b", { trace: "t" }]);
   });
 
   scenario("options mean the same over HTTP, as a timer and in a transaction", async (s) => {

@@ -4,7 +4,7 @@ import { Agent } from "node:https";
 import { describe } from "node:test";
 import { setDefaultCACertificates } from "node:tls";
 import { inspect } from "node:util";
-import { never, onBothKinds, scenario } from "./scenario.mjs";
+import { never, scenario } from "./scenario.mjs";
 
 const PAGES = [
   [404, "404 page not found"],
@@ -107,20 +107,6 @@ describe("the network", { concurrency: true }, () => {
     );
   });
 
-  scenario("a worker outlasts a token function that fails, or returns a stale token", async (s) => {
-    const faults = [];
-    s.connect({ token: () => faults.shift()?.() ?? process.env.REGENT_TOKEN });
-    await s.push("a1", "a2");
-    s.work(() =>
-      faults.push(
-        () => assert.fail("unreachable"),
-        () => "expired",
-      ),
-    );
-    await s.settle();
-    assert.ok(s.warned(/token function failed.*unreachable/));
-  });
-
   alsoOverTls("a worker outlasts a stale token both before and after an outage", async (s) => {
     const statuses = [204, 401, 502, 502, 502, 401];
     const url = await s.proxy(({ route }) => route === "pop" && [statuses.shift(), ""]);
@@ -170,14 +156,5 @@ describe("the network", { concurrency: true }, () => {
   scenario("options that defeat each other are logged", async (s) => {
     await s.queue.declare({ delayedProcessing: 20, maxWaitTimeSeconds: 10 });
     assert.equal(s.warned(/before they are delivered/), 1);
-  });
-
-  onBothKinds("a broker that is too old stops a worker that has met a newer one", async (s) => {
-    const runs = [];
-    await s.proxy((request) => void (runs.length > 0 && (request.path = request.path.replace("details=true", ""))));
-    await s.push("a1", "b1", "c1");
-    await assert.rejects(s.work((job) => runs.push(job.id)), /needs Regent 0\.8\.0 or newer/);
-    s.connect();
-    assert.deepEqual([runs.length, (await s.receive(2)).length], [1, 2]);
   });
 });

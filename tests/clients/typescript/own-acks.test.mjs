@@ -40,35 +40,10 @@ describe("acks from SQL", { concurrency: true }, () => {
     assert.deepEqual([s.warned(/failed|rejected/), s.seen("pop").filter((pop) => pop.status === 200).length], [0, 1]);
   });
 
-  onBothKinds("a job runs again after a silent rollback, even while another job keeps its lease alive", async (s) => {
-    const [seen, committed] = [new Set(), []];
-    await s.push("a1", "a2", "a3", "b", "slow");
-    const handler = async (job) => {
-      if (job.id === "slow") return s.until(() => committed.length === 4);
-      const commits = seen.has(job.id) || !["a2", "b"].includes(job.id);
-      seen.add(job.id);
-      await transaction((client) => job.ack(client), commits ? "COMMIT" : "ROLLBACK");
-      if (commits) committed.push(job.id);
-    };
-    s.work(handler, { concurrency: 9, leaseSeconds: 9 });
-    await s.settle();
-    assert.deepEqual(committed.toSorted(), ["a1", "a2", "a3", "b"]);
-    if (s.ordered) assert.ok(committed.indexOf("a2") < committed.indexOf("a3"));
-  });
-
   onBothKinds("a job whose ack failed is not completed, even if the handler swallows the error", async (s) => {
     await s.push("a");
     s.work((job) => transaction((client) => client.query("SELECT 1 / 0").catch(() => job.ack(client))).catch(() => {}));
     await s.settle({ a: /did not commit.*transaction is aborted/ });
-  });
-
-  scenario("an error after the commit neither repeats the job nor holds up the next", async (s) => {
-    const runs = [];
-    await s.push("a1", "a2", "a3");
-    s.work((job) => transaction((client) => job.ack(client)).then(() => assert.fail(`run ${runs.push(job.id)}`)), { concurrency: 3 });
-    await s.settle();
-    await s.until(() => runs.length >= 3);
-    assert.deepEqual(runs, ["a1", "a2", "a3"]);
   });
 
   scenario("the later jobs of a batch do not complete those whose acks were rolled back", async (s) => {

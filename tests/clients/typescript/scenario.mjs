@@ -22,7 +22,8 @@ export const aborted = ({ signal }) => signal.aborted || once(signal, "abort");
 export function scenario(name, body, ordered = true) {
   test(name, { timeout: TIMEOUT_MS }, async (t) => {
     const s = new Scenario(t, ordered);
-    await s.queue.declare({ ordered });
+    // Without a limit, a failing job would hold its ordered partition.
+    await s.queue.declare({ ordered, retryLimit: 3 });
     await body(s);
   });
 }

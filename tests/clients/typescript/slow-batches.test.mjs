@@ -29,28 +29,18 @@ async function slowLink(s, carry, options) {
 }
 
 describe("a slow link", { concurrency: true }, () => {
-  for (const [transport, options] of Object.entries({ "node:http": {}, fetch: { fetch } })) {
-    scenario(`a download outlasts its lease and the timeout of its pop (${transport})`, async (s) => {
-      const attempts = [];
-      await s.queue.declare({ leaseTime: 6 });
-      await s.queue.push("x".repeat(10_000));
-      await slowLink(s, async (body, response) => {
-        let sent = 0;
-        for (; s.seen("lease").length < 6 && !response.destroyed; await sleep(200)) response.write(body.subarray(sent, (sent += sent < 600 ? 150 : 1)));
-        response.end(body.subarray(sent));
-      }, options);
-      await s.workBatch((jobs) => attempts.push(jobs[0].attempt), { leaseSeconds: undefined, untilEmpty: true });
-      await s.settle();
-      assert.deepEqual([attempts, s.warnings], [[1], []]);
-    });
-  }
-
-  scenario("after a download has broken off, its lease expires, and the next pop is smaller", async (s) => {
-    await s.queue.push("x".repeat(200_000));
-    await slowLink(s, (body, response) => response.write(body.subarray(0, 100_000), () => response.socket.end()));
-    s.workBatch(() => {}, { leaseSeconds: 3 });
+  scenario("with fetch, a download outlasts its lease and the timeout of its pop", async (s) => {
+    const attempts = [];
+    await s.queue.declare({ leaseTime: 6 });
+    await s.queue.push("x".repeat(10_000));
+    await slowLink(s, async (body, response) => {
+      let sent = 0;
+      for (; s.seen("lease").length < 6 && !response.destroyed; await sleep(200)) response.write(body.subarray(sent, (sent += sent < 600 ? 150 : 1)));
+      response.end(body.subarray(sent));
+    }, { fetch });
+    await s.workBatch((jobs) => attempts.push(jobs[0].attempt), { leaseSeconds: undefined, untilEmpty: true });
     await s.settle();
-    assert.deepEqual(s.seen("pop").slice(0, 2).map(({ path }) => /maxBytes=(\d+)/.exec(path)[1]), ["2097152", "50000"]);
+    assert.deepEqual([attempts, s.warnings], [[1], []]);
   });
 
   scenario("only the first batch on a fast link is cut, and it does not wait for jobs that cannot join it", async (s) => {

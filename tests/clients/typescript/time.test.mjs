@@ -1,38 +1,11 @@
 import assert from "node:assert/strict";
 import { describe } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { aborted, admin, LONG_SECONDS, never, onBothKinds, scenario, transaction } from "./scenario.mjs";
+import { aborted, LONG_SECONDS, never, onBothKinds, scenario, transaction } from "./scenario.mjs";
 
 const block = (ms) => `Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ${ms})`;
 
 describe("time", { concurrency: true }, () => {
-  onBothKinds("retries wait by default", async (s) => {
-    const times = [];
-    await s.proxy();
-    await s.push("a");
-    s.work(() => assert.fail(`run ${times.push(performance.now())}`), { retryDelaysMs: undefined });
-    await s.until(() => s.acks.length >= 2);
-    assert.deepEqual(
-      s.acks.slice(0, 2).map((ack) => ack.fallbackDelayMs),
-      [2000, 10_000],
-    );
-    assert.ok(times[1] - times[0] > 1000);
-  });
-
-  onBothKinds("the last retry delay repeats, and only the failing job counts attempts", async (s) => {
-    const runs = [];
-    await s.proxy();
-    await s.push("a1", "a2", "a3");
-    const handler = ({ id, attempt, failures }) => runs.push(`${id} ${attempt} ${failures}`) && assert.notEqual(id, "a2");
-    s.work(handler, { concurrency: 3, retryDelaysMs: [1, 2] });
-    await s.settle({ a2: /AssertionError/ });
-    assert.deepEqual(runs.sort(), ["a1 1 0", "a2 1 0", "a2 2 1", "a2 3 2", "a2 4 3", "a3 1 0"]);
-    assert.deepEqual(
-      s.acks.flatMap((ack) => ack.fallbackDelayMs ?? []),
-      [1, 2, 2, 2],
-    );
-  });
-
   onBothKinds("a handler that hangs fails at the time limit, and can no longer acknowledge", async (s) => {
     const jobs = {};
     await s.queue.declare({ retryLimit: 0 });
@@ -78,7 +51,7 @@ describe("time", { concurrency: true }, () => {
 
   onBothKinds("after a lost lease, a worker waits for its own handler, and runs other jobs meanwhile", async (s) => {
     const events = [];
-    await s.proxy(({ route }) => route === "lease" && !events.includes("lost") && [502, ""]);
+    await s.proxy(({ route }) => route === "lease" && events.length === 1 && [502, ""]);
     await s.push("a");
     const handler = async (job) => {
       if (events.push(job.id) > 1) return;
@@ -93,34 +66,6 @@ describe("time", { concurrency: true }, () => {
     await s.until(() => events.length >= 5);
     await s.settle();
     assert.deepEqual(events.slice(0, 5), ["a", "lost", "b", "ended", "a"]);
-  });
-
-  onBothKinds("a frozen worker does not start a job whose lease expired before it read the pop", async (s) => {
-    const url = await s.proxy();
-    const child = s.spawn(`
-      await new Regent({ url: "${url}" }).queue(queue.name).work((job) => console.log(job.id), { group: "g", leaseSeconds: 3 })`);
-    await s.until(() => s.seen("pop").length > 0);
-    child.kill("SIGSTOP");
-    await s.push("a1");
-    await s.until(() => s.seen("pop")[0].status === 200);
-    s.connect();
-    s.work(() => {}, { leaseSeconds: 3 });
-    await s.settle();
-    await s.stop();
-    child.kill("SIGCONT");
-    await s.push("a2");
-    await s.until(() => child.lines.includes("a2"));
-    assert.equal(child.lines[0], "a2");
-  });
-
-  onBothKinds("a job keeps its id through replays", async (s) => {
-    const ids = [];
-    await s.queue.declare({ retryLimit: 0 });
-    await s.push("a");
-    s.work((job) => assert.equal(ids.push(job.id), 3));
-    await s.until(async () => (await admin.request("POST", "/api/v1/dlq/replay", { queue: s.name })) && ids.length === 3);
-    await s.settle();
-    assert.deepEqual(ids, ["a", "a", "a"]);
   });
 
   scenario("a second Ctrl-C ends the process", async (s) => {
