@@ -29,16 +29,12 @@ class SlowBatches(unittest.TestCase):
         self.assertEqual(download(link, 8, 1e9), "&batch=100&partitions=100&maxBytes=6400000")
         self.assertEqual(download(link, 1, 1e9), "&batch=100&partitions=100&maxBytes=6400000")
 
-    def test_leases_that_a_shared_renewal_leaves_open_are_renewed_singly(self):
-        for result, outcomes, singly in (
-            ({"success": True}, {}, ["a", "b", "c"]),
-            ({"success": False, "locked": ["a"], "ended": ["b"]}, {"b": False, "c": True}, ["a"]),
-        ):
-            renewed = mock.Mock()
-            renewals = Renewals(Api("http://127.0.0.1:1"), 60, renewed)
-            renewals.renew([Lease(name, True, 30, 0) for name in "abc"], 11)
-            [shared] = renewals.exchanges()
-            self.assertEqual(json.loads(next(shared.steps).body), {"seconds": 30, "otherLeaseIds": ["b", "c"]})
-            shared.done(result, 12)
-            self.assertEqual({call.args[0].id: call.args[1] for call in renewed.mock_calls}, outcomes)
-            self.assertEqual([next(exchange.steps).path.split("/")[4] for exchange in renewals.exchanges()], singly)
+    def test_a_lease_that_a_shared_renewal_finds_locked_is_renewed_singly(self):
+        renewed = mock.Mock()
+        renewals = Renewals(Api("http://127.0.0.1:1"), 60, renewed)
+        renewals.renew([Lease(name, True, 30, 0) for name in "abc"], 11)
+        [shared] = renewals.exchanges()
+        self.assertEqual(json.loads(next(shared.steps).body), {"seconds": 30, "otherLeaseIds": ["b", "c"]})
+        shared.done({"success": False, "locked": ["a"], "ended": ["b"]}, 12)
+        self.assertEqual({call.args[0].id: call.args[1] for call in renewed.mock_calls}, {"b": False, "c": True})
+        self.assertEqual([next(exchange.steps).path.split("/")[4] for exchange in renewals.exchanges()], ["a"])

@@ -26,7 +26,7 @@ FIRST_DELIVERY = {"attempt": 1, "failures": 0, "retryLimit": 0, "data": None}
 
 
 def popped(lease_id, messages, ordered=False):
-    return {"leaseId": lease_id, "ordered": ordered, "retryLimit": 0, "messages": messages}
+    return {"leaseId": lease_id, "ordered": ordered, "retryLimit": 0, "leaseSeconds": 30, "messages": messages}
 
 
 def deliveries(*names):
@@ -264,11 +264,12 @@ class Namespaces(ConsumerTest):
             self.assertEqual(self.acks(0.3)[1:], handed_back)
 
     def test_a_broker_that_is_too_old_stops_a_worker_that_has_met_a_newer_one(self):
-        consumer = self.holding("a", concurrency=3)
-        consumer.take(0)
-        consumer.exchanges(0)[0].done({"leaseId": "old", "ordered": True, "messages": deliveries("b1", "b2")}, 0)
-        self.assertIn("too old", str(consumer.failure))
-        self.assertEqual((consumer.take(0), self.acks(0)), (None, [("b1", "retry", False)]))
+        for details in ({}, {"retryLimit": 3}):
+            consumer = self.holding("a", concurrency=3)
+            consumer.take(0)
+            consumer.exchanges(0)[0].done({"leaseId": "old", "ordered": True, "messages": deliveries("b1", "b2"), **details}, 0)
+            self.assertIn("needs Regent 0.8.0 or newer", str(consumer.failure))
+            self.assertEqual((consumer.take(0), self.acks(0)), (None, [("b1", "retry", False)]))
 
     def test_bad_input_is_named(self):
         regent = Regent("http://127.0.0.1")

@@ -1,6 +1,5 @@
 """What the blocking and the asyncio client have in common: their options, and the steps of their operations."""
 
-import re
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, Protocol, TypedDict, Unpack
@@ -8,7 +7,6 @@ from urllib.parse import quote
 
 from ._api import Api, Steps, read_any, read_object
 from ._codec import Codec, Dump, Parse
-from ._errors import RequestError
 from ._json import Json, encode
 from ._known_options import check_options
 from ._log import log
@@ -128,16 +126,10 @@ class BaseQueue(BaseSource[T]):
         body = encode({"queue": self.name, "mode": "merge", "labelsFromName": True, "strict": True, "options": declaration(options)})
         if self._client._capture is not None:
             return
-        try:
-            result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
-        except RequestError as error:
-            if re.search(r"retentionEnabled must be a boolean, got \W+auto\b", str(error)):
-                raise RequestError("a broker of 0.7.0 cannot turn retention on by itself; pass retention_enabled with the period") from None
-            raise
-        # The broker warns about options that defeat each other. One of 0.7.0 also warns that it does not know `strict`.
+        result = yield from self._client._api.send("POST", "/api/v1/configure", body, read_object("options"))
+        # The broker warns about options that defeat each other.
         for warning in result.get("warnings", ()):
-            if not warning.startswith("strict "):
-                log.warning("queue %s: %s", self.name, warning)
+            log.warning("queue %s: %s", self.name, warning)
 
     def _schedule(self, name: Name, cron: str, data: T, *, time_zone: str = "UTC", **options: Any) -> list[Json]:
         """The timer operations to send."""

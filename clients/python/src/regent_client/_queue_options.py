@@ -58,9 +58,6 @@ def declaration(options: Mapping[str, object]) -> Json:
     for name in IN_MILLISECONDS:
         if _lacks_unit(value := values.get(name)):
             raise ValueError(f"{name}={value!r} needs a unit; pass '{value}ms' for milliseconds, or a timedelta")
-    # A broker of 0.7.0 would turn encryption off for null.
-    if values.get("encryption_enabled") is None:
-        values.pop("encryption_enabled", None)
     # Only the broker can tell whether a period is new, and so turns retention on.
     if values.get("retention_seconds") or values.get("completed_retention_seconds"):
         values.setdefault("retention_enabled", "auto")

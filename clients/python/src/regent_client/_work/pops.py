@@ -85,9 +85,9 @@ class Pops:
         self._note_unfinished(popped.get("unfinished"))
         if "priority" in popped:
             self._top_priority = popped["higherPriority" if "higherPriority" in popped else "priority"]
-        if messages and "retryLimit" not in popped:
+        if messages and ("retryLimit" not in popped or (plan.prefers_lease_time and "leaseSeconds" not in popped)):
             # The worker still hands these jobs back, so the code for that must not rely on their details.
-            return RegentError("the broker is too old: this client needs Regent 0.7.0 or newer to run a worker")
+            return RegentError("the broker is too old: this client needs Regent 0.8.0 or newer to run a worker")
         if plan.source.kind == "namespace":
             self._log_queues(messages)
         if plan.newest_only and popped.get("conflationConflict"):
@@ -101,7 +101,7 @@ class Pops:
         return None
 
     def _note_unfinished(self, unfinished: str | None) -> None:
-        """Only the broker's word counts as empty. It gives none during pop maintenance, or if it is older than this client."""
+        """A queue counts as empty only if the broker reports that, which it does not during pop maintenance."""
         self._arriving_since = min(self._arriving_since, self._sent_at) if unfinished == "arriving" else math.inf
         if unfinished == "arriving" and self._sent_at - self._arriving_since < self._api.timeout:
             self.finding = "arriving"

@@ -45,7 +45,8 @@ class Renewals:
         first, *others = leases
         body = encode({"seconds": first.seconds, **({"otherLeaseIds": [lease.id for lease in others]} if others else {})})
         total = max(lease.expires_at for lease in leases) - now
-        steps = self._api.send("POST", f"/api/v1/lease/{first.id}/extend", body, read_object("success"), "work", total=total)
+        read = read_object("ended" if others else "success")
+        steps = self._api.send("POST", f"/api/v1/lease/{first.id}/extend", body, read, "work", total=total)
         self._exchanges.append(Exchange(steps, partial(self._answered, leases, now)))
 
     def _answered(self, leases: list[Lease], sent_at: float, result: Json | Exception, now: float) -> None:
@@ -54,10 +55,9 @@ class Renewals:
             return
         if len(leases) == 1:
             return self._renewed(leases[0], result["success"], sent_at)
-        ended, locked = set(result.get("ended", ())), set(result.get("locked", ()))
+        ended, locked = set(result["ended"]), set(result["locked"])
         for lease in leases:
-            # A broker that does not report `ended` has ignored the other leases.
-            if "ended" in result and lease.id not in locked:
+            if lease.id not in locked:
                 self._renewed(lease, lease.id not in ended, sent_at)
             elif now < lease.expires_at:
                 self._send([lease], now)

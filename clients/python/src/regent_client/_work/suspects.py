@@ -39,7 +39,7 @@ class Suspects:
 
     def admit(self, lease: Lease, deliveries: list[Json], now: float) -> bool:
         """Whether the jobs of a pop may run. The lease must already have its users."""
-        if len(deliveries) > 1 or not _is_suspect(deliveries[0]):
+        if len(deliveries) > 1 or not deliveries[0].get("suspect"):
             return True
         queue = deliveries[0].get("queue")
         with _lock:
@@ -51,9 +51,3 @@ class Suspects:
             if len(_workers) > 1 or self._plan.source.kind == "namespace":
                 self.start_at = now + _random.uniform(*START_DELAY_SECONDS)
         return True
-
-
-def _is_suspect(delivery: Json) -> bool:
-    """A broker of 0.7.0 does not name its suspects, so earlier runs that were postponed look like crashes."""
-    unexplained: int = delivery.get("attempt", 1) - 1 - delivery.get("failures", 0)
-    return unexplained > 0 and bool(delivery.get("suspect", unexplained > 1))
