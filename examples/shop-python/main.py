@@ -16,7 +16,7 @@ match sys.argv[1:]:
     case ["work" | "drain" as command]:
         shop.regent.work(
             shop.orders.worker(shop.bill, group="billing", concurrency=4, around=traced),
-            shop.orders.batch_worker(shop.count_sales, group="analytics", size=100, wait=1),
+            shop.orders.batch_worker(shop.count_sales, group="analytics", start="all", size=100, wait=1),
             shop.mail.worker(shop.send, concurrency=10, timeout_seconds=30, around=traced),
             shop.reports.worker(shop.report, group="reports", newest_only=True, around=traced),
             until_empty=command == "drain",

@@ -4,9 +4,11 @@ import contextlib
 import json
 import logging
 import math
+import re
 import unittest
 from collections import deque
 from unittest import mock
+from urllib.parse import parse_qsl
 
 from regent_client import AuthError, Message, Regent, RequestError, RetryLater, UnavailableError
 from regent_client._api import Api, Response, read_any
@@ -63,21 +65,21 @@ class Pacing(unittest.TestCase):
 class Leases(unittest.TestCase):
     def test_a_lane_is_a_partition_or_one_unordered_job(self):
         for ordered, lengths in ((True, [2, 1]), (False, [1, 1, 1])):
-            self.assertEqual([lane.length for lane in Lease("l", ordered, 30, 0).split(deliveries("a1", "a2", "b"))], lengths)
+            self.assertEqual([lane.length for lane in Lease("l", ordered, 30, 0, 0).split(deliveries("a1", "a2", "b"))], lengths)
 
     def test_a_renewal_is_due_after_a_third(self):
-        lease = Lease("l", True, 30, 0)
+        lease = Lease("l", True, 30, 0, 0)
         self.assertEqual([lease.is_due(now) for now in (9, 11, 31)], [False, True, False])
         lease.renewed(11)
         self.assertEqual((lease.expires_at, lease.is_due(20)), (41, False))
 
     def test_a_late_renewal_holds_jobs_briefly(self):
-        lease = Lease("l", True, 30, 0)
+        lease = Lease("l", True, 30, 0, 0)
         self.assertEqual([lease.holds_jobs(now) for now in (11, 20, 21, 23)], [False, True, True, False])
 
-    def test_a_response_that_waited_unread_is_renewed_first(self):
-        lease = Lease("l", True, 30, 100, stalled=20)
-        self.assertTrue(lease.is_due(100) and lease.holds_jobs(100))
+    def test_a_lease_expires_by_its_request_but_is_first_renewed_by_its_response(self):
+        lease = Lease("l", True, 30, 0, 9)
+        self.assertEqual((lease.is_in_doubt, lease.expires_at, lease.is_due(18), lease.is_due(20)), (False, 30, False, True))
 
 
 class ConsumerTest(unittest.TestCase):
@@ -124,6 +126,24 @@ class Decisions(ConsumerTest):
         self.acks(31)
         self.consumer.finish(run, None, 32)
         self.assertEqual((run.is_interrupted, self.acks(32), self.consumer.is_busy), (True, [], False))
+
+    def test_the_jobs_of_a_late_response_start_only_after_a_renewal(self):
+        for is_alive in (True, False):
+            consumer = Consumer(Api("http://127.0.0.1"), Plan.of(QUEUE, Codec(), print, {}), BaseJob, 0)
+            consumer.exchanges(0)[0].done(popped("l", deliveries("a")), 40)
+            (renewal,) = consumer.exchanges(40)
+            self.assertEqual((next(renewal.steps).path, consumer.take(50)), ("/api/v1/lease/l/extend", None))
+            renewal.done({"success": is_alive}, 50)
+            self.assertEqual(bool(consumer.take(50)), is_alive)
+
+    def test_a_rejected_ack_ends_its_lane_unless_a_later_own_ack_covers_it(self):
+        for own_ack in ("sql", "none"):
+            consumer = self.holding(["a1", "a2"])
+            consumer.finish(consumer.take(0), None, 0)
+            run = consumer.take(0)
+            run.jobs[0]._own_ack = own_ack
+            self.acks(0, "lease_lost")
+            self.assertEqual(run.parts[0][0].lost, own_ack == "none")
 
     def test_a_lane_goes_on_only_if_its_own_ack_committed(self):
         for code in ("already_completed", None, "lease_lost", "rejected", "retryable"):
@@ -183,7 +203,28 @@ class Decisions(ConsumerTest):
             plan = Plan.of(QUEUE, Codec(), print, {"retry_delays": delays})
             self.assertEqual(list(map(plan.retry_delay_ms, (0, 1, 2, 999))), expected)
 
+    def test_only_the_options_that_were_set_outrank_the_queue(self):
+        for options, in_pop, in_nack in (
+            ({}, {"fallbackMaxDeliveries": "5"}, {"fallbackDelayMs": 2000}),
+            (
+                {"retry_limit": math.inf, "max_deliveries": 0, "retry_delays": []},
+                {"retryLimit": "unlimited", "deliveryLimit": "0", "fallbackMaxDeliveries": "0"},
+                {"retryLimit": "unlimited", "delayMs": 0, "fallbackDelayMs": 0},
+            ),
+            ({"retry_limit": 0}, {"retryLimit": "0", "fallbackMaxDeliveries": "5"}, {"retryLimit": 0, "fallbackDelayMs": 2000}),
+        ):
+            consumer = self.holding("a", **options)
+            consumer.finish(consumer.take(0), OSError(), 0)
+            ack, pop = (next(exchange.steps) for exchange in consumer.exchanges(0))
+            for sent, expected in (
+                (dict(parse_qsl(pop.path)), {"keepOrder": "true", **in_pop}),
+                (json.loads(ack.body)["acknowledgments"][0], {"keepOrder": True, **in_nack}),
+            ):
+                self.assertEqual({name: sent[name] for name in sent if re.search("Order|Limit|Deliveries|elayMs", name)}, expected)
+
     def test_a_bad_option_is_named(self):
+        for limit in (-1, 1.5, True, "3", math.nan):
+            self.assertRaisesRegex(ValueError, "retry_limit must be", Plan.of, QUEUE, Codec(), print, {"retry_limit": limit})
         for name, value in {"group": 1, "start": "x", "timeout_seconds": 0, "retry_delays": 5, "newest_only": True, "size": 2}.items():
             self.assertRaisesRegex((TypeError, ValueError), name, Plan.of, QUEUE, Codec(), print, {name: value})
 

@@ -47,7 +47,7 @@ class BaseJob(Generic[T]):
         self.failures: int = delivery["failures"]
         """How many retries the job has used up."""
         self.is_last_attempt: bool = self.failures >= delivery["retryLimit"]
-        """Whether the job has no retry left."""
+        """Whether the job has no retry left. It is never true for a job without a retry limit."""
         self.dead_letters_before: int = delivery.get("deadLettersBefore", 0)
         """With `wait_for_earlier`, how many earlier jobs of the partition are dead letters of this group, up to 10,000. Otherwise 0."""
         self.error: BaseException | None = None

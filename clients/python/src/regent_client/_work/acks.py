@@ -24,6 +24,8 @@ class Ack(NamedTuple):
     lane: Lane
     added_at: float
     is_check: bool
+    # The job's offset, if the handler's own ack of a later job can overtake this ack.
+    overtakable: int | None
 
 
 class Acks:
@@ -34,6 +36,8 @@ class Acks:
 
     def __init__(self, api: Api, plan: Plan, postponements: Postponements, checked: Callable[[Lane, str | None, float], None]) -> None:
         self._api, self._plan, self._postponements, self._checked = api, plan, postponements, checked
+        limit = {} if plan.retry_limit is None else {"retryLimit": plan.sent_retry_limit}
+        self._nack_fields = {"keepLease": True, "keepOrder": True, **limit}
         # The number of acks that wait for the pause of their partition.
         self._held = 0
         self._waiting: deque[Ack] = deque()
@@ -68,12 +72,17 @@ class Acks:
 
     def _enqueue(self, lane: Lane, delivery: Json, nack: Json | None, is_check: bool, now: float) -> None:
         nack = nack and self._postponements.shorten(delivery, nack)
-        id, outcome = encode(delivery["transactionId"]), f',"keepLease":true,{encode(nack)[1:-1]}' if nack else ""
+        id, outcome, overtakable = encode(delivery["transactionId"]), "", None
+        if nack:
+            outcome = f",{encode(self._nack_fields | nack)[1:-1]}"
+        elif lane.deliveries:
+            # The broker does not count a probe as late if the handler's own ack has ended the lease first.
+            outcome, overtakable = ',"probe":true', delivery["offset"]
         # The offset names the message exactly, even if its id repeats or has expired.
         position = f'"partitionId":"{delivery["partitionId"]}","offset":{delivery.get("offset", "null")}'
         json = f'{{"transactionId":{id},{position},"leaseId":"{lane.lease.id}"{outcome}}}'
         self._held -= 1
-        self._waiting.append(Ack(json, lane, now, is_check))
+        self._waiting.append(Ack(json, lane, now, is_check, overtakable))
         # Unconfirmed acks keep their lease in need of renewals, and too many of them stop the worker's pops.
         if nack or not lane.lease.acks_may_wait or lane.lease.is_due(now) or len(self._waiting) >= BATCH_MAX:
             self._is_urgent = True
@@ -106,6 +115,8 @@ class Acks:
             if outcome == "retryable":
                 again.append(ack)
                 continue
+            if outcome and ack.overtakable is not None and ack.lane.has_own_ack_after(ack.overtakable):
+                outcome = "already_completed"
             if outcome not in (None, "already_completed") and not ack.is_check:
                 errors.append(result["error"])
             self._close(ack, outcome, now)

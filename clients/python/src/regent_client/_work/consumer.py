@@ -19,7 +19,7 @@ from .pace import BATCH_MAX, Pace
 from .pops import Finding, Pops
 from .postponements import Postponements
 from .renewals import Renewals
-from .run import Run, WrongForm, level
+from .run import Run, WrongForm, is_alarming, level
 from .suspects import WAITS_ITS_TURN, Suspects
 
 TICK_SECONDS = 0.1
@@ -51,10 +51,12 @@ class Consumer:
         self._pace, self._backlog = Pace(plan.concurrency), Backlog()
         self._pause = Pause(plan.retry_delay_ms(0) / 1000)
         self._postponements, self._suspects = Postponements(api, plan), Suspects(plan)
-        self._pops, self._acks = Pops(api, plan), Acks(api, plan, self._postponements, self._checked)
+        self._pops, self._acks = Pops(api, plan, now), Acks(api, plan, self._postponements, self._checked)
         # A handler that was given up after its ack from SQL may still hold a lock. Its nack must not hold up the other acks.
         self._locked_acks = Acks(api, plan, self._postponements, self._checked)
         self._leases: set[Lease] = set()
+        # No job starts until these leases have been renewed, or have ended.
+        self._in_doubt: set[Lease] = set()
         self._runs: set[Run] = set()
         # Lanes that keep their slot until the broker has said whether a handler's own ack committed.
         self._checking: set[Lane] = set()
@@ -65,8 +67,6 @@ class Consumer:
         # The latest response had no room for further jobs of an ordered partition, which no pop can get until these are done.
         self._is_truncated = False
         self._popped_at = self._pop_after = self._ticked_at = self._decayed_at = now
-        # For how long the process has not run this worker since the latest pop began.
-        self._stalled = 0.0
         self._holds_jobs = self._is_stopping = False
         self._jobs_deadline = self._acks_deadline = self._pop_wanted_at = math.inf
 
@@ -95,7 +95,7 @@ class Consumer:
             self._pop_wanted_at = math.inf
             self._postponements.forget()
             self._pop = Exchange(self._pops.send(batch, self._backlog.open, now), partial(self._popped, batch))
-            self._popped_at, self._stalled = now, 0
+            self._popped_at = now
             wanted.append(self._pop)
         return wanted
 
@@ -112,7 +112,7 @@ class Consumer:
     def startable(self, now: float) -> int:
         """How many handlers could start now."""
         plan, backlog = self.plan, self._backlog
-        if not (backlog.ready or backlog.halves):
+        if self._in_doubt or not (backlog.ready or backlog.halves):
             return 0
         wait = 0 if self._is_truncated or (plan.until_empty and self.empty_at > -math.inf) else plan.wait
         if self._is_stopping or now < max(backlog.due_at(plan.size, wait), self._pause.until, self._suspects.start_at):
@@ -125,7 +125,8 @@ class Consumer:
         parts = []
         for lane, deliveries in self._backlog.take(self.plan.size, now) if self.startable(now) else ():
             if deliveries:
-                parts.append((lane, [self._make_job(self.plan.source.name, delivery) for delivery in deliveries]))
+                parts.append((lane, jobs := [self._make_job(self.plan.source.name, delivery) for delivery in deliveries]))
+                lane.jobs += jobs
             else:
                 self._release(lane, now)
         if not parts:
@@ -203,10 +204,9 @@ class Consumer:
         if deliveries:
             self._tick_if_due(now)
             seconds = popped.get("leaseSeconds", self.plan.lease_seconds)
-            lease = Lease(popped["leaseId"], popped.get("ordered", False), seconds, now, self._stalled)
+            lease = Lease(popped["leaseId"], popped.get("ordered", False), seconds, self._pops.link.complete(), now)
             # The next pop by namespace waits for the acks, and so does the end of a worker with `until_empty`.
             lease.acks_may_wait = popped.get("acksMayWait", False) and self.plan.source.kind == "queue" and not self.plan.until_empty
-            self._pops.link.complete(lease, len(deliveries))
             self._is_truncated = "truncated" in popped
             self._pops.note_priority(lease, popped)
             self._accept(lease, deliveries, now)
@@ -215,7 +215,6 @@ class Consumer:
 
     def _accept(self, lease: Lease, deliveries: list[Json], now: float) -> None:
         self._leases.add(lease)
-        self._holds_jobs |= lease.holds_jobs(now)
         self._pace.ordered = lease.ordered
         lanes = lease.split(deliveries)
         is_admitted = self._suspects.admit(lease, deliveries, now)
@@ -225,6 +224,9 @@ class Consumer:
                 lease.users -= 1
             else:
                 self._backlog.add(lane)
+        if lease.is_in_doubt:
+            self._in_doubt.add(lease)
+            self._renewals.renew([lease], now)
 
     def _settle(self, run: Run, raised: BaseException | None, now: float) -> None:
         self._runs.remove(run)
@@ -271,7 +273,7 @@ class Consumer:
                 acks.add(lane, job._delivery, None, now)
                 continue
             # An interrupted handler may have returned early, so its job is not complete.
-            nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, job, self.plan.retry_delay_ms(job.failures))
+            nack = INTERRUPTED if is_interrupted or error is None else nack_for(error, job, self.plan)
             if isinstance(error, RetryLater) and error.whole_partition and not is_interrupted:
                 self._postponements.add(job, nack["delayMs"], now)
             if job is jobs[-1]:
@@ -280,7 +282,7 @@ class Consumer:
             is_check = in_sql or index <= last.get("sent", -1)
             acks.add(lane, job._delivery, {**nack, "probe": True} if is_check else nack, now, is_check)
             lane.checks += is_check
-            lane.is_last_check = error is NOT_COMMITTED and job.is_last_attempt
+            lane.is_alarming = error is NOT_COMMITTED and is_alarming(job)
             if not is_check:
                 # The nack releases the rest of the lane.
                 if lane.deliveries:
@@ -291,7 +293,7 @@ class Consumer:
         lane.checks -= 1
         if code is None:
             text = "a job of %s is not complete, because its handler's own ack did not commit"
-            log.log(level(lane.is_last_check), text, self.plan.source)
+            log.log(level(lane.is_alarming), text, self.plan.source)
         if code == "rejected":
             lane.lost = True
         elif code != "already_completed":
@@ -323,7 +325,6 @@ class Consumer:
     def _tick_if_due(self, now: float) -> None:
         if now - self._ticked_at < TICK_SECONDS / 2:
             return
-        self._stalled += max(now - self._ticked_at - 2 * TICK_SECONDS, 0)
         self._ticked_at = now
         # Waiting for a slow broker must not shrink the batches, which would load it even more.
         if now - self._decayed_at >= DECAY_SECONDS:
@@ -351,6 +352,7 @@ class Consumer:
         if self._pop and (arriving := self._pops.link.lease):
             self._leases.add(arriving)
         self._leases = {lease for lease in self._leases if lease.users and now < lease.expires_at}
+        self._in_doubt &= self._leases
         self._holds_jobs = any([lease.holds_jobs(now) for lease in self._leases])
         due = self._renewals.due(self._leases, now)
         for lease in due:
@@ -360,6 +362,7 @@ class Consumer:
 
     def _renewed(self, lease: Lease, is_alive: bool, sent_at: float) -> None:
         lease.renewing = False
+        self._in_doubt.discard(lease)
         if is_alive and lease in self._leases:
             lease.renewed(sent_at)
         else:

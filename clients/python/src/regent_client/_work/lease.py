@@ -1,7 +1,7 @@
 import math
 from collections import deque
 from collections.abc import Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from .._job import BaseJob
@@ -14,13 +14,14 @@ HALF, ERROR = "_half", "_error"
 
 
 class Lease:
-    """The lease of one pop."""
+    """The lease of one pop. It is only as young as its request, because the response may have waited in the network or unread."""
 
-    def __init__(self, id: str, ordered: bool, seconds: float, now: float, stalled: float = 0) -> None:
-        self.id, self.ordered, self.seconds = id, ordered, seconds
-        self.received_at, self.expires_at = now, now + seconds
-        # The response may have waited unread for as long as the process was stalled.
-        self._confirmed_at = now - stalled
+    def __init__(self, id: str, ordered: bool, seconds: float, requested_at: float, now: float) -> None:
+        self.id, self.ordered, self.seconds, self.received_at = id, ordered, seconds, now
+        # After a long poll or a late response, only a renewal can tell whether the worker still holds the jobs.
+        self.is_in_doubt = now - requested_at > seconds / 3
+        self.expires_at = (now if self.is_in_doubt else requested_at) + seconds
+        self._due_at = now if self.is_in_doubt else now + seconds / 3
         self._late_since = math.inf
         self.renewing = False
         # In a namespace, that of the jobs' queues.
@@ -43,21 +44,18 @@ class Lease:
         return [Lane(self, key, part, len(part)) for key, part in parts.items()]
 
     def is_due(self, now: float) -> bool:
-        return not self.renewing and self._confirmed_at + self.seconds / 3 < now < self.expires_at
+        return not self.renewing and self._due_at <= now < self.expires_at
 
     def holds_jobs(self, now: float) -> bool:
         """Whether the renewal is so late that no job should start before it. Handlers that block keep requests from getting out."""
-        if now < self._confirmed_at + self.seconds / 2:
+        if now < self._due_at + self.seconds / 6:
             return False
         self._late_since = min(self._late_since, now)
         return now < self._late_since + HOLD_SECONDS
 
-    def began(self, at: float) -> None:
-        """The lease is older than its response, which took time to arrive."""
-        self._confirmed_at, self.expires_at = min(self._confirmed_at, at), at + self.seconds
-
     def renewed(self, sent_at: float) -> None:
-        self._confirmed_at, self.expires_at, self._late_since = sent_at, sent_at + self.seconds, math.inf
+        self._due_at, self.expires_at = sent_at + self.seconds / 3, sent_at + self.seconds
+        self.is_in_doubt, self._late_since = False, math.inf
 
     def end(self) -> None:
         self.expires_at = -math.inf
@@ -77,8 +75,10 @@ class Lane:
     lost: bool = False
     # The number of unanswered acks that tell whether the handler's own ack has committed.
     checks: int = 0
-    # The job that they check has no retry left.
-    is_last_check: bool = False
+    # Whether the failure of the job that they check is logged as an error.
+    is_alarming: bool = False
+    # The jobs that have started.
+    jobs: list[BaseJob[Any]] = field(default_factory=list)
 
     @property
     def has_begun(self) -> bool:
@@ -88,6 +88,10 @@ class Lane:
     def half(self) -> object:
         """The half of a failed batch to which the next job belongs, if any."""
         return self.deliveries[0].get(HALF) if self.deliveries else None
+
+    def has_own_ack_after(self, offset: int) -> bool:
+        """Whether a handler has acknowledged a later job by itself, which completes the job at `offset` too."""
+        return any(job._own_ack != "none" and job._delivery["offset"] > offset for job in reversed(self.jobs))
 
     def is_lost(self, now: float) -> bool:
         return self.lost or now > self.lease.expires_at

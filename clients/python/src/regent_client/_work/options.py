@@ -1,5 +1,6 @@
 import inspect
 import math
+import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
@@ -7,16 +8,22 @@ from datetime import timedelta
 from typing import Any, Literal, NamedTuple, Self, TypedDict
 
 from .._codec import Codec
+from .._json import Json
 from .._known_options import check_options
 from .._message import milliseconds
 from .._values import plain, switch
 
 DEFAULT_GROUP = "__QUEUE_MODE__"
 DELAY_MAX = timedelta(days=30)
+RETRY_DELAYS = (*(2 * 5**n for n in range(9)), DELAY_MAX)
+# The share by which a delay is shortened at most, as the broker does with its own.
+JITTER_MAX = 0.2
 SIZE_MAX = 10_000
 SWITCHES = ("until_empty", "newest_only", "halve")
 Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 SourceKind = Literal["queue", "namespace"]
+# The application may have seeded the shared generator.
+_random = random.SystemRandom()
 
 
 class Source(NamedTuple):
@@ -33,17 +40,22 @@ class WorkOptions(TypedDict, total=False):
     concurrency: int
     """How many handlers run at a time. Default: 1."""
     start: Literal["all", "new"]
-    """Whether a new, named group receives the messages that already exist. Default: `all`, unless that would repeat finished jobs."""
+    """Whether a new group receives the messages that already exist. Default: `all`, unless another group has finished jobs there."""
     lease_seconds: int
     """How soon the jobs of a dead worker run again. A live worker renews its leases. Default: the queue's `lease_time` if set, or 30."""
     shutdown_seconds: float
     """How long running jobs may take to finish at shutdown. Default: 25."""
     timeout_seconds: float | None
     """After this time a handler is interrupted, and its job fails. Default: no limit."""
+    retry_limit: float | None
+    """The retries before a dead letter, or `math.inf`. Default: the queue's if set, else 3, or no limit in a named, ordered partition."""
     retry_delays: Sequence[float | timedelta] | None
-    """Seconds before each retry, if the queue has no `retry_delay`. The last repeats, and `[]` means none. Default: 2, 10, 50, ..."""
+    """Seconds before each retry. The last repeats, and `[]` means none. Default: the queue's `retry_delay` if set, or 2, 10, 50, ..."""
     max_deliveries: int | None
-    """A job that loses its lease this often becomes a dead letter, unless the queue has its own limit. 0 means never. Default: 5."""
+    """A job that loses its lease this often becomes a dead letter. 0 means never.
+
+    Default: the queue's if set. Otherwise 5, after which a named partition of an ordered queue is paused instead.
+    """
     around: Around | None
     """A function of the job, or of a batch's list of jobs, that returns a context manager in which the handler runs."""
     until_empty: bool
@@ -80,8 +92,10 @@ class Plan:
     prefers_lease_time: bool = False
     shutdown_seconds: float = 25
     timeout_seconds: float = math.inf
-    retry_delays: Sequence[float | timedelta] = (*(2 * 5**n for n in range(9)), DELAY_MAX)
-    max_deliveries: int = 5
+    # None leaves each of these three to the queue, and then to the default.
+    retry_limit: float | None = None
+    retry_delays: Sequence[float | timedelta] | None = None
+    max_deliveries: int | None = None
     around: Around | None = None
     until_empty: bool = False
     newest_only: bool = False
@@ -107,13 +121,14 @@ class Plan:
             raise TypeError("the first argument of work must be the handler")
         if inspect.isgeneratorfunction(self.handler) or inspect.isasyncgenfunction(self.handler):
             raise TypeError("the handler is a generator, whose code would never run")
-        delays = self.retry_delays
+        delays, limit = () if self.retry_delays is None else self.retry_delays, self.retry_limit
         for name, is_valid, expected in (
             ("group", isinstance(self.group, str), "a string"),
             ("start", self.start in (None, "all", "new"), "'all' or 'new'"),
             ("concurrency", isinstance(self.concurrency, int) and self.concurrency > 0, "a positive integer"),
             ("lease_seconds", isinstance(self.lease_seconds, int) and self.lease_seconds > 0, "a positive integer"),
-            ("max_deliveries", isinstance(self.max_deliveries, int) and self.max_deliveries >= 0, "an integer of 0 or more"),
+            ("max_deliveries", self.max_deliveries is None or _is_count(self.max_deliveries), "an integer of 0 or more"),
+            ("retry_limit", limit in (None, math.inf) or _is_count(limit), "an integer of 0 or more, or math.inf"),
             ("size", isinstance(self.size, int) and 0 < self.size <= SIZE_MAX, f"an integer from 1 to {SIZE_MAX}"),
             ("wait", _is_delay(self.wait), "from 0 seconds to 30 days"),
             ("shutdown_seconds", isinstance(self.shutdown_seconds, int | float) and self.shutdown_seconds >= 0, "0 or more"),
@@ -130,8 +145,23 @@ class Plan:
         if self.newest_only and self.group == DEFAULT_GROUP:
             raise ValueError("newest_only needs a named group")
 
+    @property
+    def sent_retry_limit(self) -> float | str | None:
+        return "unlimited" if self.retry_limit == math.inf else self.retry_limit
+
     def retry_delay_ms(self, failures: int) -> int:
-        return milliseconds(self.retry_delays[min(failures, len(self.retry_delays) - 1)]) if self.retry_delays else 0
+        delays = RETRY_DELAYS if self.retry_delays is None else self.retry_delays
+        return milliseconds(delays[min(failures, len(delays) - 1)]) if delays else 0
+
+    def delay_fields(self, failures: int) -> Json:
+        """The delay in a nack. The worker's own outranks the queue's, which outranks the fallback."""
+        delay_ms = self.retry_delay_ms(failures)
+        own = {} if self.retry_delays is None else {"delayMs": round(delay_ms * _random.uniform(1 - JITTER_MAX, 1))}
+        return {**own, "fallbackDelayMs": delay_ms}
+
+
+def _is_count(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= 0
 
 
 def _is_delay(value: object) -> bool:

@@ -6,6 +6,7 @@ from typing import Any
 from .._errors import DeadLetter, RetryLater
 from .._job import BaseJob
 from .._json import Json
+from .options import Plan
 
 INTERRUPTED: Json = {"status": "retry"}
 NOT_STARTED: Json = {"status": "retry", "started": False}
@@ -17,14 +18,14 @@ SEPARATOR = "; caused by "
 REPEATED_DELAY_MIN_MS = 100
 
 
-def nack_for(raised: BaseException | str, job: BaseJob[Any], delay_ms: int) -> Json:
+def nack_for(raised: BaseException | str, job: BaseJob[Any], plan: Plan) -> Json:
     if isinstance(raised, RetryLater):
         is_repeated = job.attempt > job.failures + 1
         return {"status": "retry", "delayMs": max(raised.delay_ms, REPEATED_DELAY_MIN_MS if is_repeated else 0)}
     error = raised if isinstance(raised, str) else describe(raised)
     if isinstance(raised, DeadLetter):
         return {"status": "dlq", "error": error}
-    return {"status": "failed", "error": error, **({"fallbackDelayMs": delay_ms} if delay_ms else {})}
+    return {"status": "failed", "error": error, **plan.delay_fields(job.failures)}
 
 
 def describe(raised: BaseException) -> str:

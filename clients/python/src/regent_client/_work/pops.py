@@ -4,6 +4,7 @@ from typing import Any, Literal
 from urllib.parse import quote, urlencode
 
 from .._api import Api, Response, Steps
+from .._clock import monotonic
 from .._errors import RegentError, RequestError
 from .._json import Json, decode_pop
 from .._log import log
@@ -14,6 +15,7 @@ from .options import Plan
 POLL_SECONDS = 20
 # With `until_empty`, a pop waits just long enough for messages from SQL and from other brokers.
 DRAIN_POLL_SECONDS = 0.5
+DELIVERIES_DEFAULT = 5
 LOGGED_QUEUES_MAX = 10_000
 # While a higher priority waits, lower ones get one in this many slots.
 SLOTS_PER_LOW_PRIORITY_SLOT = 5
@@ -24,21 +26,24 @@ Finding = Literal["empty", "arriving", "pending"]
 class Pops:
     """Builds a worker's pops, and checks that the broker serves them as asked."""
 
-    def __init__(self, api: Api, plan: Plan) -> None:
-        self._api, self._plan = api, plan
-        self.link = Link(plan.lease_seconds)
+    def __init__(self, api: Api, plan: Plan, now: float) -> None:
+        self._api, self._plan, self._started_at = api, plan, now
+        self.link = Link(plan.lease_seconds, now)
         self.seconds = DRAIN_POLL_SECONDS if plan.until_empty else POLL_SECONDS
         query = {
             "consumerGroup": plan.group,
             "subscriptionMode": plan.start or "all",
             "leaseSeconds": plan.lease_seconds,
-            "fallbackMaxDeliveries": plan.max_deliveries,
+            "fallbackMaxDeliveries": DELIVERIES_DEFAULT if plan.max_deliveries is None else plan.max_deliveries,
+            "keepOrder": "true",
             "timeout": int(self.seconds * 1000),
             "conflation": "true" if plan.newest_only else "false",
             "strictConflation": "true",
         }
         switches = {"guardStart": not plan.start, "preferLeaseTime": plan.prefers_lease_time, "reportUnfinished": plan.until_empty}
         query |= {name: "true" for name, is_on in switches.items() if is_on}
+        limits = {"deliveryLimit": plan.max_deliveries, "retryLimit": plan.sent_retry_limit}
+        query |= {name: limit for name, limit in limits.items() if limit is not None}
         name = quote(plan.source.name, safe="")
         route = f"/queue/{name}?" if plan.source.kind == "queue" else f"?namespace={name}&"
         self._path = f"/api/v1/pop{route}{urlencode(query, quote_via=quote)}&wait=true&details=true"
@@ -57,12 +62,19 @@ class Pops:
         share = f"&lowPriorityBatch={self._low_priority_batch(held, now)}" if self._plan.source.kind == "namespace" else ""
 
         def path() -> str:
-            return self._path + self.link.begin(batch) + share
+            attempted_at = monotonic()
+            age = "" if self._plan.start else f"&workerAgeMs={math.ceil(1000 * (attempted_at - self._started_at))}"
+            return f"{self._path}&batch={batch}&partitions={batch}&maxBytes={self.link.begin(attempted_at)}{share}{age}"
 
         # A test or a cron container must not hang in an outage.
         total = self._api.timeout if self._plan.until_empty else math.inf
         attempt = self.seconds + min(total / 2, 10)
-        return self._api.send("GET", path, None, _read, "work", total=total, attempt=attempt, on_data=self.link.on_data)
+        try:
+            return (yield from self._api.send("GET", path, None, _read, "work", total=total, attempt=attempt, on_data=self.link.on_data))
+        except RequestError as error:
+            if error.status != 409 or self._plan.start:
+                raise
+            raise RequestError(f"{error}. To create this group, give its worker the option start='all' or start='new'", 409) from None
 
     def note_priority(self, lease: Lease, popped: Json) -> None:
         lease.priority = popped.get("priority", 0)
@@ -88,6 +100,8 @@ class Pops:
         if messages and ("retryLimit" not in popped or (plan.prefers_lease_time and "leaseSeconds" not in popped)):
             # The worker still hands these jobs back, so the code for that must not rely on their details.
             return RegentError("the broker is too old: this client needs Regent 0.8.0 or newer to run a worker")
+        if messages and plan.retry_limit is not None and messages[0]["retryLimit"] != plan.retry_limit:
+            self._warn_once("the broker ignores the worker's retry_limit, which needs Regent 0.9.0 or newer")
         if plan.source.kind == "namespace":
             self._log_queues(messages)
         if plan.newest_only and popped.get("conflationConflict"):
@@ -126,5 +140,6 @@ def _read(response: Response) -> Json:
     if not isinstance(popped["messages"], list) or (popped["messages"] and "leaseId" not in popped):
         raise KeyError("messages")
     for message in popped["messages"] if "retryLimit" in popped else ():
-        message.setdefault("retryLimit", popped["retryLimit"])
+        limit = message.get("retryLimit", popped["retryLimit"])
+        message["retryLimit"] = math.inf if limit is None else limit
     return popped

@@ -1,5 +1,6 @@
 import logging
 import marshal
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
@@ -10,6 +11,9 @@ from .._job import BaseJob, Job
 from .._log import log
 from .lease import ERROR, Lane
 from .options import Plan
+
+# A job without a retry limit is reported when a default limit would have made it a dead letter.
+QUIET_RETRIES = 3
 
 
 class WrongForm(TypeError):
@@ -113,8 +117,8 @@ class Run:
 
     def interrupt(self, reason: str) -> None:
         if not self.is_interrupted:
-            is_last = self.timeout is not None and any(job.is_last_attempt for job in self.jobs)
-            log.log(level(is_last), "%s was interrupted: %s", str(self), reason, exc_info=self.timeout if is_last else None)
+            is_error = self.timeout is not None and any(map(is_alarming, self.jobs))
+            log.log(level(is_error), "%s was interrupted: %s", str(self), reason, exc_info=self.timeout if is_error else None)
         self.is_interrupted = True
         if self.cancel:
             self.cancel(reason)
@@ -125,14 +129,19 @@ class Run:
         raised = ungroup(raised)
         if self.is_failure(raised):
             blamed = [job for job in self.called if job.error is None and not self.is_blameless(job, raised)]
-            is_last = any(job.is_last_attempt or isinstance(raised, DeadLetter) for job in blamed)
-            log.log(level(is_last), "%s failed", str(self), exc_info=raised)
+            is_error = any(is_alarming(job) or isinstance(raised, DeadLetter) for job in blamed)
+            log.log(level(is_error), "%s failed", str(self), exc_info=raised)
         for job in self.jobs:
             if job.error is not None and not isinstance(job.error, RetryLater) and ERROR not in job._delivery:
-                is_last = job.is_last_attempt or isinstance(job.error, DeadLetter)
-                log.log(level(is_last), "job %s of queue %s failed", job.id, job.queue, exc_info=job.error)
+                is_error = is_alarming(job) or isinstance(job.error, DeadLetter)
+                log.log(level(is_error), "job %s of queue %s failed", job.id, job.queue, exc_info=job.error)
 
 
-def level(is_last_failure: bool) -> int:
+def is_alarming(job: BaseJob[Any]) -> bool:
+    """Whether a failure would make the job a dead letter, or begin its long waits."""
+    return job.is_last_attempt or (job.failures == QUIET_RETRIES and job._delivery["retryLimit"] == math.inf)
+
+
+def level(is_error: bool) -> int:
     """Error trackers report errors, and a failure that will be retried needs no attention."""
-    return logging.ERROR if is_last_failure else logging.WARNING
+    return logging.ERROR if is_error else logging.WARNING

@@ -1,3 +1,4 @@
+import math
 import signal
 import sys
 import threading
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from regent_client.django._declarations import Declarations
     from regent_client.django.backend import RegentBackend
 
-WORK_OPTIONS = ("concurrency", "timeout_seconds", "shutdown_seconds", "lease_seconds", "retry_delays", "until_empty")
+WORK_OPTIONS = ("concurrency", "timeout_seconds", "shutdown_seconds", "lease_seconds", "retry_limit", "retry_delays", "start", "until_empty")
 DECLARE_INTERVAL_SECONDS = 1
 # EX_TEMPFAIL of sysexits.h.
 PENDING_CODE = 75
@@ -41,12 +42,19 @@ class Command(BaseCommand):
         add("--shutdown-seconds", type=float, metavar="N", help="How long running tasks may take to finish at shutdown. Default: 25.")
         add("--lease-seconds", type=int, metavar="N", help="How soon the tasks of a dead worker run again. Default: 30.")
         add(
+            "--retry-limit",
+            type=retry_limit,
+            metavar="N",
+            help="How often a task is retried, or 'unlimited'. Default: the queue's if set, else 3, or unlimited in an ordered partition.",
+        )
+        add(
             "--retry-delays",
             type=float,
             nargs="*",
             metavar="SECONDS",
             help="The delay before each retry. The last one repeats, and the flag alone retries immediately. Default: 2 10 50 ...",
         )
+        add("--start", choices=["all"], help="Run all stored tasks, even if a worker with a named group has already finished some.")
         add(
             "--until-empty",
             action="store_true",
@@ -134,6 +142,10 @@ class Command(BaseCommand):
                     raise
                 self.stderr.write(f"Waiting for the broker: {error}")
                 time.sleep(DECLARE_INTERVAL_SECONDS)
+
+
+def retry_limit(text: str) -> float:
+    return math.inf if text == "unlimited" else int(text)
 
 
 def _backend(alias: str) -> "RegentBackend":
