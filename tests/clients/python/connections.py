@@ -199,12 +199,13 @@ def the_role_must_belong_to_the_clients_tenant(t):
 
     if t.blocking:
         claims = base64.urlsafe_b64encode(json.dumps({"app": {"org": other}}).encode()).rstrip(b"=").decode()
-        t.connect(token=lambda: f"e30.{claims}.x")
-        # The brokers of these trials have no tenant claim, and the rollback keeps this one from the other trials.
-        with psycopg.connect(URL) as connection, raises(psycopg.Error, f"acts for tenant {other}"):
-            with connection.transaction(force_rollback=True):
-                connection.execute("""INSERT INTO queen.system_state (key, value) VALUES ('tenant_claim', '{"name": "app.org"}')""")
-                t.queue.cancel("key", connection=connection)
+        for options in ({"token": lambda: f"e30.{claims}.x"}, {"headers": {"authorization": f"Bearer e30.{claims}.x"}}):
+            t.connect(**options)
+            # The brokers of these trials have no tenant claim, and the rollback keeps this one from the other trials.
+            with psycopg.connect(URL) as connection, raises(psycopg.Error, f"acts for tenant {other}"):
+                with connection.transaction(force_rollback=True):
+                    connection.execute("""INSERT INTO queen.system_state (key, value) VALUES ('tenant_claim', '{"name": "app.org"}')""")
+                    t.queue.cancel("key", connection=connection)
 
 
 @trial

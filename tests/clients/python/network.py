@@ -13,12 +13,13 @@ import ssl
 import subprocess
 import tempfile
 import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from bench import PORT, TIMEOUT, Bench, admin, equal, logged, raises, result, trial, until
 from gateway import respond, unavailable
-from regent_client import UnavailableError
+from regent_client import TooLargeError, UnavailableError
 
 
 class TlsBench(Bench):
@@ -109,6 +110,68 @@ def a_push_that_gives_up_fails_those_behind_it(t):
         t.call(t.queue.push(data))
     t.complete()
     equal(t.seen, [1, 2])
+
+
+@trial
+def a_push_whose_caller_has_given_up_is_not_sent_again(t):
+    def refuse_after_the_cancellation(forward):
+        t.gate.wait(TIMEOUT)
+        return unavailable(forward)
+
+    async def push():
+        sent = [asyncio.create_task(t.queue.push(data)) for data in ("cancelled", "first")]
+        await asyncio.to_thread(until, lambda: gateway.exchanges)
+        waiting = [asyncio.create_task(t.queue.push(data)) for data in ("never sent", "second")]
+        await asyncio.sleep(0)
+        for task in (sent[0], waiting[0]):
+            task.cancel()
+        await asyncio.wait([sent[0], waiting[0]])
+        t.gate.set()
+        await asyncio.gather(sent[1], waiting[1])
+
+    if not t.blocking:
+        gateway = t.gateway()
+        gateway.faults["push"].append(refuse_after_the_cancellation)
+        asyncio.run(push())
+        t.drain()
+        equal(t.seen, ["first", "second"])
+
+
+@trial
+def a_caller_that_gives_up_moves_the_client_to_the_next_broker(t):
+    async def look_up():
+        with raises(TimeoutError, ""):
+            await asyncio.wait_for(t.queue.status("a", partition="a"), 0.5)
+        equal((await t.queue.status("a", partition="a")).id, "a")
+
+    if not t.blocking:
+        silent = t.cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        t.connect([f"http://127.0.0.1:{silent.getsockname()[1]}", os.environ["REGENT_URL"]], timeout=math.inf)
+        t.push("a")
+        asyncio.run(asyncio.wait_for(look_up(), TIMEOUT))
+
+
+@trial
+def a_refusal_is_read_although_the_server_has_hung_up(t):
+    def refuse(client, *_):
+        client.recv(65536)
+        client.sendall(b"HTTP/1.1 413 Payload Too Large\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+        client.close()
+
+    async def push_in_a_busy_loop():
+        # The server hangs up while the loop is blocked, so that the next write fails before the response is read.
+        pushing = asyncio.create_task(t.queue.push("x" * (12 << 20)))
+        while not pushing.done():
+            time.sleep(0.1)
+            await asyncio.sleep(0)
+        await pushing
+
+    server = t.cleanup.enter_context(socketserver.TCPServer(("127.0.0.1", 0), refuse))
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    t.cleanup.callback(server.shutdown)
+    t.connect(f"http://127.0.0.1:{server.server_address[1]}", timeout=30)
+    with raises(TooLargeError, "413"):
+        t.queue.push("x" * (12 << 20)) if t.blocking else asyncio.run(push_in_a_busy_loop())
 
 
 @trial

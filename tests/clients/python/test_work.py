@@ -10,7 +10,7 @@ from collections import deque
 from unittest import mock
 from urllib.parse import parse_qsl
 
-from regent_client import AuthError, Message, Regent, RequestError, RetryLater, UnavailableError
+from regent_client import AuthError, Message, PushError, Regent, RequestError, RetryLater, UnavailableError
 from regent_client._api import Api, Response, read_any
 from regent_client._codec import Codec
 from regent_client._job import BaseJob
@@ -353,6 +353,37 @@ class Pushes(unittest.TestCase):
         self.assertEqual(valid.outcome, [{"status": "queued"}])
         self.assertRaisesRegex(RequestError, "an item is invalid", invalid.results)
 
+    def test_only_the_messages_that_were_not_spooled_are_sent_again(self):
+        def respond(request, *statuses):
+            body = json.loads(request.body)
+            self.assertIs(body["spoolOrdered"], False)
+            rows = [
+                {"transaction_id": item["transactionId"], "status": status, **({"code": "not_spooled"} if status == "failed" else {})}
+                for item, status in zip(body["items"], statuses, strict=True)
+            ]
+            return steps.send(Response(201, "", "", json.dumps(rows)))
+
+        for recovers in (True, False):
+            line = deque(Push([Message("q", 1, id=id) for id in ids]) for ids in ("ab", "c", "d", "e"))
+            mixed, refused, spooled, behind = line
+            steps = send_batch(Api("http://127.0.0.1"), [mixed, refused, spooled])
+            respond(next(steps), "failed", "buffered", "failed", "buffered")
+            again = next(steps)
+            self.assertEqual([item["transactionId"] for item in json.loads(again.body)["items"]], ["a", "c"])
+            if recovers:
+                self.assertRaises(StopIteration, respond, again, "queued", "queued")
+                self.assertEqual([one[:2] for one in mixed.results()], [("a", "queued"), ("b", "buffered")])
+            else:
+                self.assertRaises(StopIteration, steps.send, Response(503, "", "3600", '{"code": "not_spooled"}'))
+                remove_finished(line)
+                for call, error in ((mixed, PushError), (refused, UnavailableError), (behind, UnavailableError)):
+                    self.assertRaises(error, call.results)
+            self.assertEqual(spooled.results()[0].status, "buffered")
+
+    def test_a_client_can_allow_the_spool(self):
+        steps = send_batch(Regent("http://127.0.0.1", spool_ordered=True)._api, [Push([Message("q", 1)])])
+        self.assertEqual(list(json.loads(next(steps).body)), ["items"])
+
     def test_passing_headers_on_passes_no_wait(self):
         regent = Regent("http://127.0.0.1")
         job = make_job(1, headers={"queen-wait": "earlier", "k": "v"}, queue="mail.bulk", dead_letters_before=2)
@@ -365,7 +396,7 @@ class Pushes(unittest.TestCase):
     def test_an_outage_fails_the_waiting_calls_and_a_refusal_does_not(self):
         for error, count in ((UnavailableError("down"), 3), (RequestError("invalid"), 1)):
             line = deque(Push([Message("q", 1)]) for _ in range(3))
-            line[0].outcome = error
+            line[0].fail(error)
             self.assertEqual([call.outcome for call in remove_finished(line)], [error] * count)
 
     def test_an_outage_during_the_search_for_a_refused_message_fails_the_rest(self):
@@ -381,7 +412,7 @@ class Pushes(unittest.TestCase):
         first, second, third, repetition = (Timers([{"queue": "q", "timerKey": "k"}]) for _ in range(4))
         for call in (first, second, third):
             order.enter(call)
-        first.outcome = error
+        first.fail(error)
         order.leave(first)
         order.enter(repetition)
         self.assertEqual([order.leave(second), order.leave(third)], [[third], [repetition]])

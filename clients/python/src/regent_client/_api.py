@@ -20,6 +20,7 @@ from ._destination import destination
 from ._errors import AuthError, RegentError, RequestError, TokenError, TooLargeError, UnavailableError
 from ._log import log
 from ._message import T
+from ._values import switch
 
 BACKOFF_MIN, BACKOFF_MAX = 0.1, 2.0
 # A maintenance page may announce hours, and be gone much sooner.
@@ -93,6 +94,7 @@ class Api:
         headers: Mapping[str, str] | None = None,
         timeout: float = 30,
         ssl_context: ssl.SSLContext | None = None,
+        spool_ordered: bool = False,
     ) -> None:
         if url is None:
             url = os.environ.get("REGENT_URL") or "http://127.0.0.1:6632"
@@ -104,15 +106,17 @@ class Api:
         if ssl_context is not None and not any(broker.is_tls for broker in self._brokers):
             raise ValueError("ssl_context has no effect without an https:// url")
         self.timeout, self.ssl_context = timeout, ssl_context
-        self._token = os.environ.get("REGENT_TOKEN") if token is None else token
+        self.spool_ordered = switch("spool_ordered", spool_ordered)
         self._headers = {"Content-Type": "application/json", "User-Agent": "regent-client"}
         self._headers |= {name.title(): value for name, value in (headers or {}).items()}
+        self._token = os.environ.get("REGENT_TOKEN") if token is None and "Authorization" not in self._headers else token
         if self._headers.get("Accept-Encoding") != "identity":
             # Each transport asks for the encodings that it can read. A pop that it cannot read would leave its jobs leased.
             self._headers.pop("Accept-Encoding", None)
         # Two clients with the same route send to the same brokers as the same tenant.
-        self.route = (sorted(broker.url for broker in self._brokers), self._token, self._headers.get("X-Queen-Tenant"))
-        # Pushes fail over on their own. A broker without its database still spools them, and a second spool would reorder them.
+        credentials = self._token or self._headers.get("Authorization")
+        self.route = (sorted(broker.url for broker in self._brokers), credentials, self._headers.get("X-Queen-Tenant"))
+        # Pushes fail over on their own. A broker without its database may still spool them, and a second spool would reorder them.
         self._current: dict[Purpose, int] = {"push": 0, "work": 0, "other": 0}
         self._has_succeeded = False
 
@@ -120,7 +124,7 @@ class Api:
         self,
         method: str,
         target: str | Callable[[], str],
-        body: str | None,
+        body: str | Callable[[], str] | None,
         read: Callable[[Response], Any],
         purpose: Purpose = "other",
         *,
@@ -131,8 +135,8 @@ class Api:
     ) -> Steps[Any]:
         """Returns what `read` makes of the response. Retries for `total` seconds, with `attempt` seconds for each try.
 
-        A request that is not idempotent is repeated only if it is known to have changed nothing. A function as `target` gives each
-        attempt its path.
+        A request that is not idempotent is repeated only if it is known to have changed nothing. A function as `target` or `body`
+        is called for each attempt.
         """
         total = total or self.timeout
         attempt = min(attempt or (total / 2 if idempotent else total), ATTEMPT_MAX)
@@ -141,12 +145,17 @@ class Api:
         while True:
             index, delay = self._current[purpose], backoff * random.uniform(0.5, 1)
             broker = destination(self._brokers[index])
-            path = target if isinstance(target, str) else target()
+            path, text = target() if callable(target) else target, body() if callable(body) else body
             try:
-                request = Request(broker, method, path, self._headers_for(broker), body.encode() if body else None, attempt, on_data)
+                request = Request(broker, method, path, self._headers_for(broker), text.encode() if text else None, attempt, on_data)
                 result = _interpret(request, (yield request), read, purpose)
                 self._has_succeeded = True
                 return result
+            except GeneratorExit:
+                # Callers whose own deadline is shorter than an attempt would otherwise never leave a broker that hangs.
+                if purpose != "work":
+                    self._current[purpose] = (index + 1) % len(self._brokers)
+                raise
             except AuthError as error:
                 # A token function that has worked before may soon replace an expired token.
                 may_renew = purpose == "work" and error.status == 401 and self._has_succeeded and callable(self._token)

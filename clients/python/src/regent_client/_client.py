@@ -31,6 +31,8 @@ class ClientOptions(TypedDict, total=False):
     """For a private certificate authority, pass `ssl.create_default_context(cafile=...)`."""
     message_headers: Callable[[], Mapping[str, str] | None] | None
     """Returns headers for each pushed message, such as the current trace. It runs in the context of the caller."""
+    spool_ordered: bool
+    """Lets a broker spool pushes to an ordered queue while the database is unavailable, which can reorder them. Default: False."""
     require_transaction: bool
     """Refuses a `connection` that is not in a transaction, because it has ended or commits each statement by itself. Default: False."""
 

@@ -4,15 +4,16 @@ Timers have a line of their own, because the broker cannot spool them in an outa
 So have cancellations, which the broker accepts while scheduling is paused or over its quota.
 """
 
+import json
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import count, islice
 from typing import Any
 
-from ._api import Api, Steps, read_object, read_rows
+from ._api import Api, Response, Steps, read_object, read_rows
 from ._clock import monotonic
 from ._crowding import Crowding, has_just_returned, note_return
-from ._errors import PushError, RequestError, UnavailableError
+from ._errors import Cancelled, PushError, RequestError, UnavailableError
 from ._json import Json, encode, fitting
 from ._message import Message, PushResult
 
@@ -32,6 +33,19 @@ class Call:
         # The call's position among the changes of timers, and the position up to which an outage fails the changes behind it.
         self.position = self.fails_until = 0
         self.outcome: list[Json] | Exception | None = None if entries else []
+        # The outage in which the call gave up. It also fails the later calls, because the call's repetition would be stored after them.
+        self.outage: UnavailableError | None = None
+
+    def fail(self, error: Exception) -> None:
+        self.outcome, self.outage = error, error if isinstance(error, UnavailableError) else None
+
+    def abandon(self) -> None:
+        """The caller no longer waits, and may repeat the call by itself, so no further attempt sends it."""
+        if self.outcome is None:
+            self.outcome = []
+
+    def receive(self, rows: list[Json]) -> None:
+        self.outcome = rows
 
     def rows(self) -> list[Json]:
         if isinstance(self.outcome, Exception):
@@ -42,7 +56,6 @@ class Call:
 class Timers(Call):
     def __init__(self, operations: list[Json]) -> None:
         super().__init__(operations)
-        self.operations = operations
         self.names = {(operation["queue"], operation["timerKey"]) for operation in operations}
 
 
@@ -76,12 +89,13 @@ class KeyOrder:
                 del self.calls[name]
             elif was_first:
                 following[calls[0]] = None
-        if isinstance(call.outcome, UnavailableError):
+        if call.outage:
             # A repetition can arrive while the failure still passes from thread to thread, and must be sent.
             fails_until = call.fails_until or next(self._positions)
             for later in following:
                 if later.position < fails_until:
-                    later.outcome, later.fails_until = call.outcome, max(later.fails_until, fails_until)
+                    later.fail(call.outage)
+                    later.fails_until = max(later.fails_until, fails_until)
         return list(filter(self._is_first, following))
 
     def _is_first(self, call: Call) -> bool:
@@ -95,6 +109,24 @@ class Push(Call):
         self.may_wait = not has_just_returned(monotonic())
         super().__init__([message.item for message in messages if "timerKey" not in message.item])
         self._messages = messages
+        # The latest row of each message, once the broker has refused to spool some of them.
+        self._rows: list[Json] = []
+
+    def receive(self, rows: list[Json]) -> None:
+        """Keeps the messages that the broker has refused to spool for the next attempt."""
+        answers = iter(rows)
+        self._rows = [next(answers) if _is_not_spooled(row) else row for row in self._rows] or rows
+        if any(map(_is_not_spooled, rows)):
+            again = [item for item, row in zip(json.loads(f"[{self.json}]"), rows, strict=True) if _is_not_spooled(row)]
+            self.json, self.count = encode(again)[1:-1], len(again)
+        else:
+            self.outcome = self._rows
+
+    def fail(self, error: Exception) -> None:
+        super().fail(error)
+        if not all(map(_is_not_spooled, self._rows)):
+            # The caller learns from the results which messages were stored.
+            self.outcome = self._rows
 
     def results(self) -> list[PushResult]:
         note_return(monotonic())
@@ -146,44 +178,64 @@ def next_batch(waiting: deque[Call]) -> list[Call]:
 
 
 def remove_finished(waiting: deque[Call]) -> list[Call]:
-    """If a call gave up in an outage, it also fails the later ones, because the call's repetition would be stored after them."""
     finished: list[Call] = []
-    while waiting:
-        if waiting[0].outcome is None:
-            if not (finished and isinstance(finished[-1].outcome, UnavailableError)):
-                break
-            waiting[0].outcome = finished[-1].outcome
-        finished.append(waiting.popleft())
+    outage = None
+    while waiting and (outage or waiting[0].outcome is not None):
+        finished.append(call := waiting.popleft())
+        if outage and call.outcome is None:
+            call.fail(outage)
+        outage = outage or call.outage
     return finished
 
 
 def send_batch(api: Api, batch: list[Call]) -> Steps[None]:
     """Gives each call its outcome."""
-    operations = [operation for call in batch if isinstance(call, Timers) for operation in call.operations]
     try:
-        rows = iter((yield from (_send_timers(api, operations) if operations else _send_pushes(api, batch))))
-        for call in batch:
-            call.outcome = list(islice(rows, call.count))
+        yield from _send(api, batch)
     except Exception as error:
+        batch = _unfinished(batch)
         # A single timer can also cause a 403, for example by being too far ahead.
-        if len(batch) > 1 and isinstance(error, RequestError) and (error.status in (400, 413) or (operations and error.status == 403)):
+        if len(batch) > 1 and isinstance(error, RequestError) and error.status in ((400, 403, 413) if batch[0].names else (400, 413)):
             # Nothing was stored. Halving finds the calls that caused the error, so that only those fail.
             first, second = batch[: len(batch) // 2], batch[len(batch) // 2 :]
             yield from send_batch(api, first)
-            if isinstance(first[-1].outcome, UnavailableError):
-                for call in second:
-                    call.outcome = first[-1].outcome
+            if outage := next((call.outage for call in first if call.outage), None):
+                for call in _unfinished(second):
+                    call.fail(outage)
             else:
                 yield from send_batch(api, second)
         else:
             for call in batch:
-                call.outcome = error
+                call.fail(error)
 
 
-def _send_pushes(api: Api, batch: list[Call]) -> Steps[Any]:
-    body, read = f'{{"items":[{",".join([call.json for call in batch])}]}}', read_rows(sum(call.count for call in batch), "status")
-    return api.send("POST", "/api/v1/push", body, read, "push")
+def _send(api: Api, batch: list[Call]) -> Steps[None]:
+    """Each attempt sends what is unfinished at that moment."""
+    is_timers, sent = bool(batch[0].names), batch
+
+    def body() -> str:
+        nonlocal sent
+        if not (sent := _unfinished(batch)):
+            raise Cancelled
+        entries = ",".join([call.json for call in sent])
+        if is_timers:
+            return f'{{"operations":[{entries}]}}'
+        return f'{{"items":[{entries}]}}' if api.spool_ordered else f'{{"spoolOrdered":false,"items":[{entries}]}}'
+
+    def read(response: Response) -> None:
+        rows = read_object("results")(response)["results"] if is_timers else read_rows(sum(call.count for call in sent), "status")(response)
+        remaining = iter(rows)
+        for call in sent:
+            call.receive(list(islice(remaining, call.count)))
+        if refused := next(filter(_is_not_spooled, rows), None):
+            raise UnavailableError(f"the broker cannot store a push now: {refused.get('error')}", response.status)
+
+    yield from api.send("POST", "/api/v1/timers" if is_timers else "/api/v1/push", body, read, "other" if is_timers else "push")
 
 
-def _send_timers(api: Api, operations: list[Json]) -> Steps[Any]:
-    return (yield from api.send("POST", "/api/v1/timers", encode({"operations": operations}), read_object("results")))["results"]
+def _unfinished(calls: list[Call]) -> list[Call]:
+    return [call for call in calls if call.outcome is None]
+
+
+def _is_not_spooled(row: Json) -> bool:
+    return row.get("code") == "not_spooled"

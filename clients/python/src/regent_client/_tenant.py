@@ -11,7 +11,7 @@ UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 class ClientTenant:
     def __init__(self, headers: Mapping[str, str], token: str | Callable[[], str] | None) -> None:
         self._header = next((str(value).strip() for name, value in headers.items() if name.lower() == "x-queen-tenant"), "")
-        self._token = token
+        self._token = token or headers.get("Authorization")
         self._description: str | None = None
 
     def describe(self) -> str:

@@ -35,7 +35,10 @@ class Producer:
             self._join(key, push)
         else:
             self._held[push] = key
-        await finished
+        try:
+            await finished
+        finally:
+            push.abandon()
 
     async def flush(self) -> None:
         """Waits for this loop's pushes, including those whose tasks have been created but have not started."""
@@ -77,7 +80,8 @@ class Producer:
         task, line = self._tasks.pop(key), self._lines[key]
         if error := Cancelled() if task.cancelled() else task.exception():
             for push in line:
-                push.outcome = push.outcome or (error if isinstance(error, Exception) else Cancelled())
+                if push.outcome is None:
+                    push.fail(error if isinstance(error, Exception) else Cancelled())
         finished = line.end_request()
         if line:
             self._start(key)
@@ -93,7 +97,8 @@ class Producer:
                 future.set_result(None)
             for released in order.leave(push) if push.names else ():
                 # A loop that cancels its tasks is about to close, and would not run a new one.
-                released.outcome = Cancelled() if is_cancelled else released.outcome
+                if is_cancelled:
+                    released.fail(Cancelled())
                 if released.outcome is None:
                     self._join(self._held.pop(released), released)
                 else:

@@ -5,13 +5,18 @@ import ssl
 import threading
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
+from contextlib import closing
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from .._api import Request, Response, Steps
+from .._blocking import transport as blocking
 from .._clock import sleep
 from .._message import T
+
+# A smaller body is written in one piece, before the server can refuse it.
+UPLOAD_BYTES = 64 << 10
 
 
 class Transport:
@@ -27,13 +32,30 @@ class Transport:
 
     async def run(self, steps: Steps[T]) -> T:
         answer: Response | Exception | None = None
-        while True:
-            try:
-                step = steps.send(answer)
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            answer = await (self._send(step) if isinstance(step, Request) else sleep(step))
+        send = self._send
+        with closing(steps):
+            while True:
+                try:
+                    step = steps.send(answer)
+                except StopIteration as end:
+                    result: T = end.value
+                    return result
+                answer = await (send(step) if isinstance(step, Request) else sleep(step))
+                if isinstance(step, Request) and _is_broken_upload(step, answer):
+                    send = self._send_in_thread
+
+    async def _send_in_thread(self, request: Request) -> Response | Exception:
+        """A server may refuse a large body and hang up. asyncio then closes the socket without reading the response that is there."""
+        cancellation = blocking.Cancellation()
+
+        def send() -> Response | Exception:
+            with closing(blocking.Transport(self._ssl_context)) as transport:
+                return transport.send(request, cancellation)
+
+        try:
+            return await _in_thread("regent-upload", send)
+        finally:
+            cancellation.cancel()
 
     async def _send(self, request: Request) -> Response | Exception:
         session, broker = await self._session(), request.broker
@@ -70,6 +92,26 @@ class Transport:
         return session
 
 
+def _is_broken_upload(request: Request, answer: object) -> bool:
+    is_broken = isinstance(answer, Exception) and not isinstance(answer, TimeoutError | aiohttp.ClientConnectorError)
+    return is_broken and len(request.body or b"") > UPLOAD_BYTES
+
+
+async def _in_thread(name: str, function: Callable[[], T]) -> T:
+    """Handlers can fill the loop's executor, which also stops when the main thread ends."""
+    outcome: Future[T] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def call() -> None:
+        try:
+            outcome.set_result(function())
+        except Exception as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=call, name=name, daemon=True).start()
+    return await asyncio.wrap_future(outcome)
+
+
 async def _read(response: aiohttp.ClientResponse, on_data: Callable[[bytes], None]) -> str:
     chunks = []
     while chunk := await response.content.readany():
@@ -87,26 +129,15 @@ async def _close_with_loop(session: aiohttp.ClientSession) -> AsyncGenerator[Non
 
 
 class Resolver(AbstractResolver):
-    """Looks up names in a thread of its own. Handlers can fill the loop's executor, which also stops when the main thread ends."""
+    """Looks up names in a thread of its own."""
 
     async def resolve(self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET) -> list[ResolveResult]:
-        found: Future[list[ResolveResult]] = Future()
-        found.set_running_or_notify_cancel()
-
-        def look_up() -> None:
-            try:
-                rows, flags = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM), socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
-                found.set_result(
-                    [
-                        ResolveResult(hostname=host, host=str(address[0]), port=port, family=kind, proto=proto, flags=flags)
-                        for kind, _, proto, _, address in rows
-                    ]
-                )
-            except Exception as error:
-                found.set_exception(error)
-
-        threading.Thread(target=look_up, name="regent-resolver", daemon=True).start()
-        return await asyncio.wrap_future(found)
+        rows = await _in_thread("regent-resolver", lambda: socket.getaddrinfo(host, port, family, socket.SOCK_STREAM))
+        flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+        return [
+            ResolveResult(hostname=host, host=str(address[0]), port=port, family=kind, proto=proto, flags=flags)
+            for kind, _, proto, _, address in rows
+        ]
 
     async def close(self) -> None:
         pass

@@ -81,6 +81,7 @@ class Producer:
                     del self._lines[key]
             elif line and push in line:
                 line.remove(push)
+                push.abandon()
             for released in self._order.leave(push):
                 self._turns[released].give()
             self._turns.pop(push, None)

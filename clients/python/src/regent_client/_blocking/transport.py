@@ -7,7 +7,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from .._address import Broker
 from .._api import Request, Response, Steps
@@ -58,24 +58,29 @@ class Transport:
     def run(self, steps: Steps[T], cancellation: Cancellation | None = None) -> T:
         cancellation = cancellation or Cancellation()
         answer: Response | Exception | None = None
-        while isinstance(answer, Response) or not cancellation.event.is_set():
-            try:
-                step, answer = steps.send(answer), None
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            if isinstance(step, Request):
+        with closing(steps):
+            while isinstance(answer, Response) or not cancellation.event.is_set():
                 try:
-                    answer = self._send(step, cancellation)
-                except (OSError, http.client.HTTPException) as error:
-                    answer = error
-                except ValueError:
-                    # The ssl module raises this for a socket that another thread has shut down.
-                    if not cancellation.event.is_set():
-                        raise
-            else:
-                cancellation.event.wait(step)
+                    step, answer = steps.send(answer), None
+                except StopIteration as end:
+                    result: T = end.value
+                    return result
+                if isinstance(step, Request):
+                    answer = self.send(step, cancellation)
+                else:
+                    cancellation.event.wait(step)
         raise Cancelled
+
+    def send(self, request: Request, cancellation: Cancellation) -> Response | Exception:
+        try:
+            return self._send(request, cancellation)
+        except (OSError, http.client.HTTPException) as error:
+            return error
+        except ValueError as error:
+            # The ssl module raises this for a socket that another thread has shut down.
+            if not cancellation.event.is_set():
+                raise
+            return error
 
     def _send(self, request: Request, cancellation: Cancellation) -> Response:
         pool = self._pools.setdefault((os.getpid(), request.broker), deque())
