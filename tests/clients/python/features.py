@@ -160,6 +160,43 @@ def the_application_converts_its_payloads(t):
 
 
 @trial
+def bytes_arrive_as_bytes_from_every_kind_of_push(t):
+    async def push():
+        await result(t.queue.push(blob, id="plain", headers={"k": "v"}))
+        await result(t.queue.push_many([t.queue.message(bytearray(), id="empty")]))
+        await result(t.queue.push(memoryview(blob), id="keyed", key="k", delay=0))
+        async with t.transaction() as connection:
+            await result(t.queue.push(blob, id="sql", connection=connection))
+
+    async def handle(job):
+        if job.id == "plain":
+            await result(job.ack_and_push(t.queue.message("AA==", id="text", headers=job.headers), t.queue.message(job.data, id="next")))
+        t.seen.append((job.id, job.data, job.headers))
+
+    blob = bytes(range(256))
+    t.call(push())
+    t.work(handle)
+    until(lambda: len(t.seen) == 6)
+    expected = [("empty", b"", {}), ("plain", blob, {"k": "v"}), ("text", "AA==", {"k": "v"})]
+    equal(sorted(t.seen), sorted(expected + [(id, blob, {}) for id in ("keyed", "next", "sql")]))
+    with raises(ValueError, "payload-encoding is reserved"):
+        t.queue.message("AA==", headers={"Payload-Encoding": "base64"})
+    with raises(TypeError, "only be a whole payload"):
+        t.call(t.queue.push({"scan": blob}))
+
+
+@trial
+def an_invalid_encoding_fails_only_its_job(t):
+    sent = [("AA==", "base64"), ("AA", "base64"), ("-_-_", "base64"), (7, "base64"), ("AA==", "hex"), ("AA==", None), ("/w==", "base64")]
+    items = [{"queue": t.name, "payload": data, "headers": {"Payload-Encoding": name} if name else {}} for data, name in sent]
+    t.declare(retry_limit=0)
+    admin.request("POST", "/api/v1/push", {"items": items})
+    t.queue = t.regent.queue(t.name, bytes)
+    t.complete()
+    equal((t.seen, ["payload-encoding" in error for error in t.dead().values()]), ([b"\0", b"\xff"], [True] * 5))
+
+
+@trial
 def the_types_know_the_options_of_the_broker(t):
     t.call(t.queue.declare(ordered=False, **dict.fromkeys(set(QueueOptions.__annotations__) - {"ordered"})))
     reported = admin.request("GET", f"/api/v1/resources/queues/{t.name}")["options"]

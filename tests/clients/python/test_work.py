@@ -240,7 +240,7 @@ class Decisions(ConsumerTest):
             self.assertRaisesRegex(ValueError, f"{name} must be True or False", call, **{name: "false"})
 
     def test_a_bad_option_of_a_push_is_named(self):
-        for name, value in (("delay", "5"), ("delay", math.inf), ("partition", {1}), ("id", b"1"), ("key", "")):
+        for name, value in (("delay", "5"), ("delay", math.inf), ("partition", {1}), ("id", b"1"), ("id", "\udc80"), ("key", "")):
             self.assertRaisesRegex((TypeError, ValueError), f"{name} must be", Message, "q", 1, **{name: value})
 
 

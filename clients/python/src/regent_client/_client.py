@@ -10,7 +10,7 @@ from ._codec import Codec, Dump, Parse
 from ._json import Json, encode
 from ._known_options import check_options
 from ._log import log
-from ._message import Message, MessageOptions, PushResult, T, check_routes, key_of, timer
+from ._message import Bytes, Message, MessageOptions, PushResult, T, check_routes, key_of, timer
 from ._queue_options import declaration
 from ._receipts import Receipts
 from ._tenant import ClientTenant
@@ -111,7 +111,7 @@ class BaseQueue(BaseSource[T]):
 
     def _messages(self, messages: Iterable[T | Message[T]]) -> list[Message[T]]:
         is_model = hasattr(messages, "model_dump") and not hasattr(messages, "root")
-        if is_model or isinstance(messages, Mapping | str | bytes | bytearray):
+        if is_model or isinstance(messages, Mapping | str | Bytes):
             raise TypeError(f"push_many takes a list of payloads, not a {type(messages).__name__}; use push for a single one")
         prepared = [one if isinstance(one, Message) else self.message(one) for one in messages]
         check_routes(prepared, self._client._api.route)

@@ -9,7 +9,7 @@ from ._api import Api, Steps, read_object
 from ._clock import monotonic
 from ._errors import TransactionError, ungroup
 from ._json import Json, encode
-from ._message import ORIGINAL_ID, Message, T, check_routes, timers, without_wait
+from ._message import ORIGINAL_ID, Message, T, check_routes, timers, visible
 from ._receipts import Receipts
 
 TURN_SECONDS = 0.01
@@ -38,7 +38,7 @@ class BaseJob(Generic[T]):
         self.queue: str = delivery.get("queue", queue)
         """The job's own queue, also in the worker of a namespace."""
         self.data: T = delivery["data"]
-        self.headers = without_wait(delivery.get("headers", {}))
+        self.headers = visible(delivery.get("headers", {}))
         self.id: str = self.headers.get(ORIGINAL_ID, delivery["transactionId"])
         """The id that the producer gave, also after a replay."""
         self.partition: str = delivery["partition"]

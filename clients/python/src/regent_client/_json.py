@@ -98,7 +98,8 @@ def _plain(value: Any) -> Any:
         return dumped
     if hasattr(value, "__dataclass_fields__"):
         return dataclasses.asdict(value)
-    raise TypeError(f"{type(value).__name__} is not a JSON value, a dataclass or a Pydantic model")
+    hint = "; bytes can only be a whole payload" if isinstance(value, bytes | bytearray | memoryview) else ""
+    raise TypeError(f"{type(value).__name__} is not a JSON value, a dataclass or a Pydantic model{hint}")
 
 
 encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode

@@ -14,6 +14,9 @@ ORIGINAL_ID = "queen-original-transaction-id"
 # The broker adds this header to a message from SQS, and refuses it from a handler that passes its job's headers on.
 SQS_ATTRIBUTES = "queen-send"
 WAIT = "queen-wait"
+# A payload of bytes travels as a string in base64, which this header announces.
+ENCODING = "payload-encoding"
+Bytes = bytes | bytearray | memoryview
 
 
 class MessageOptions(TypedDict, total=False):
@@ -63,6 +66,9 @@ class Message(Generic[T]):
             self.item["partition"] = partition
         if (headers or wait_for_earlier is not False) and (kept := _headers(headers, switch("wait_for_earlier", wait_for_earlier))):
             self.item["headers"] = kept
+        if isinstance(data, Bytes):
+            self.item["payload"] = base64.b64encode(bytes(data)).decode()
+            self.item.setdefault("headers", {})[ENCODING] = "base64"
         if delay and (delay_ms := milliseconds(delay, "delay")) > 0:
             self.item["delayMs"] = delay_ms
         if run_at is not None:
@@ -92,6 +98,8 @@ class PushResult(NamedTuple):
 
 def _headers(given: Mapping[str, str] | None, waits: bool) -> dict[str, str]:
     headers = {text("a header's name", name): text(f"the header {name}", value) for name, value in dict(given or ()).items()}
+    if encoding_of(headers) is not None:
+        raise ValueError(f"the header {ENCODING} is reserved; push bytes, and the client sets it")
     headers.pop(SQS_ATTRIBUTES, None)
     # A handler passes on the headers of a replayed job, and the broker refuses those that the replay added.
     if headers.pop(ORIGINAL_ID, None) is not None:
@@ -99,9 +107,13 @@ def _headers(given: Mapping[str, str] | None, waits: bool) -> dict[str, str]:
     return {**headers, WAIT: "earlier"} if waits else headers
 
 
-def without_wait(headers: Mapping[str, str]) -> Mapping[str, str]:
-    """The headers that the application sees. With the wait among them, a handler that passes them on would make other jobs wait."""
-    return {name: value for name, value in headers.items() if name != WAIT} if WAIT in headers else headers
+def encoding_of(headers: Mapping[str, str]) -> str | None:
+    return next((value for name, value in headers.items() if name.lower() == ENCODING), None) if headers else None
+
+
+def visible(headers: Mapping[str, str]) -> Mapping[str, str]:
+    """The headers that the application sees. A handler may pass them on, and the others describe only their own message."""
+    return {name: value for name, value in headers.items() if name.lower() not in (WAIT, ENCODING)}
 
 
 def check_routes(messages: Sequence[Message[Any]], route: object) -> None:

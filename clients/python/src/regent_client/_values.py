@@ -1,6 +1,7 @@
 """Gives each option one plain form. A URL, JSON and a database driver would each encode an enum or a number in their own way."""
 
 import json
+import re
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
@@ -12,6 +13,7 @@ from ._json import encode
 Name = str | int | UUID | Enum
 # Any other text is refused, because one such as "false", from an environment variable, would turn the option on.
 TRUE_TEXTS = ("true", "1", "yes", "on")
+SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def plain(value: Any) -> Any:
@@ -21,9 +23,11 @@ def plain(value: Any) -> Any:
 
 
 def text(option: str, value: object) -> str:
-    if type(value) is str:
+    if type(value) is str and value.isascii():
         return value
     if isinstance(value := plain(value), str | UUID):
+        if SURROGATE.search(str(value)):
+            raise ValueError(f"{option} must be valid Unicode, not {value!r}")
         return str(value)
     if type(value) is int:
         return str(value)

@@ -12,7 +12,7 @@ from ._client import BaseRegent
 from ._job import AsyncJob, BaseJob, Job
 from ._json import encode
 from ._known_options import check_options
-from ._message import WAIT, Message, T, without_wait
+from ._message import WAIT, Message, T, visible
 
 __all__ = ["Pushed", "Pushes", "capture_pushes", "make_async_job", "make_job"]
 
@@ -44,10 +44,10 @@ class Pushes(list[Pushed]):
         self.append(
             Pushed(
                 queue=item["queue"],
-                data=copy.deepcopy(message._data),
+                data=bytes(message._data) if isinstance(message._data, memoryview) else copy.deepcopy(message._data),
                 id=item["transactionId"],
                 partition=item.get("partition"),
-                headers=dict(without_wait(item.get("headers", {}))),
+                headers=dict(visible(item.get("headers", {}))),
                 delay=item["delayMs"] / 1000 if "delayMs" in item else None,
                 run_at=datetime.fromisoformat(item["deliverAt"]) if "deliverAt" in item else None,
                 key=item.get("timerKey"),

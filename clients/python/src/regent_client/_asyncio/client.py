@@ -56,7 +56,7 @@ class AsyncRegent(BaseRegent):
         self, name: str, payload: UnionType | None = None, *, parse: Parse[Any] | None = None, dump: Dump[Any] | None = None
     ) -> "AsyncQueue[Any]": ...
     def queue(self, name: str, payload: Any = None, *, parse: Parse[Any] | None = None, dump: Dump[Any] | None = None) -> "AsyncQueue[Any]":
-        """A queue whose payloads have the given type: a JSON type, a TypedDict, a dataclass, a Pydantic model or a union of them.
+        """A queue whose payloads have the given type: a JSON type, bytes, a TypedDict, a dataclass, a Pydantic model or a union of them.
 
         For other types, `parse` turns JSON values into a payload, and `dump` turns a payload into JSON values.
         """

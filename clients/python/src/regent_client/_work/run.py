@@ -9,6 +9,7 @@ from typing import Any
 from .._errors import DeadLetter, RetryLater, ungroup
 from .._job import BaseJob, Job
 from .._log import log
+from .._message import encoding_of
 from .lease import ERROR, Lane
 from .options import Plan
 
@@ -75,9 +76,9 @@ class Run:
         if len(self.jobs) > 1 and self.may_halve(job):
             # Handlers change their payloads, and a half needs the original. This is the quickest way to copy JSON values.
             with suppress(ValueError):
-                job.data, job.headers = marshal.loads(marshal.dumps(job.data)), dict(job.headers)
+                job.data = marshal.loads(marshal.dumps(job.data))
         try:
-            job.data = self._plan.codec.read(job.data)
+            job.data = self._plan.codec.read(job.data, encoding_of(job._delivery.get("headers", {})))
         except Exception as error:
             job.fail(error)
 
