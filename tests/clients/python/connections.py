@@ -5,6 +5,7 @@ import base64
 import contextlib
 import dataclasses
 import enum
+import inspect
 import json
 import os
 import uuid
@@ -19,7 +20,7 @@ import transaction as zope_transaction
 import zope.sqlalchemy
 from bench import admin, equal, logged, raises, result, trial, until
 from regent_client import RequestError, TransactionError
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
 URL = os.environ["DATABASE_URL"]
 SQLALCHEMY_URL = URL.replace("postgres:", "postgresql+psycopg:")
@@ -73,20 +74,20 @@ def libraries(blocking):
 
 
 @trial
-def every_library_pushes_unless_a_transaction_is_required_and_missing(t):
+def every_library_needs_a_transaction_unless_autocommit_is_allowed(t):
     async def push(library, autocommit, *payloads):
         async with connect(library, autocommit) as connection:
             await result(t.queue.push_many(payloads, connection=connection))
 
     expected = []
     for library in libraries(t.blocking):
-        t.connect(require_transaction=True)
+        t.connect()
         for payloads in ([f"{library} alone"], [f"{library} first", f"{library} second"]):
             with raises(TransactionError, "nothing was written"):
                 t.call(push(library, True, *payloads))
             t.call(push(library, False, *payloads))
             expected += payloads
-        t.connect()
+        t.connect(require_transaction=False)
         t.call(push(library, True, library))
         expected.append(library)
     equal([job.data for job in stored(t, len(expected))], expected)
@@ -114,7 +115,6 @@ def a_late_ack_or_cancellation_is_refused_after_a_rollback(t):
         async with connect("psycopg" if t.blocking else "asyncpg", autocommit=not job.failures) as connection:
             await result(job.ack(connection))
 
-    t.connect(require_transaction=True)
     t.push("a")
     t.complete(handle, retry_delays=[])
     equal((t.seen, t.dead()), ([0, 1], {}))
@@ -142,9 +142,8 @@ def a_repeated_statement_keeps_its_place(t):
             await asyncio.gather(*(queue.push(number, connection=through) for number, (queue, through) in enumerate(ways)))
 
     if not t.blocking:
-        t.connect(require_transaction=True)
         other = t.queue
-        t.connect(require_transaction=True)
+        t.connect()
         t.call(push())
         equal([job.data for job in stored(t, 5)], [*range(5)])
 
@@ -156,15 +155,65 @@ def a_push_stays_ahead_of_a_savepoint(t):
         await push
         await connection.execute("ROLLBACK TO step")
 
-    async def push():
-        async with connect("async psycopg") as connection:
+    async def push(autocommit):
+        async with connect("async psycopg", autocommit) as connection, connection.transaction():
             task = asyncio.create_task(t.queue.push("kept", connection=connection))
             await asyncio.gather(task, undo(connection, task))
 
     if not t.blocking:
-        t.connect(require_transaction=True)
+        for autocommit in (False, True):
+            t.call(push(autocommit))
+        equal([job.data for job in stored(t, 0)], ["kept"] * 2)
+
+
+@trial
+def a_push_that_a_savepoint_overtakes_does_not_report_success(t):
+    async def push(library):
+        async with connect(library) as connection:
+            savepoint = getattr(connection, "begin_nested", None) or connection.transaction
+            async with savepoint():
+                await asyncio.create_task(t.queue.push(library, connection=connection))
+            task = asyncio.create_task(t.queue.push("overtaken", connection=connection))
+            with contextlib.suppress(LookupError):
+                async with savepoint():
+                    await asyncio.wait([task])
+                    raise LookupError
+            with raises(asyncpg.InterfaceError if library == "asyncpg" else TransactionError, "in progress|await each call"):
+                await task
+
+    if not t.blocking:
+        for library in libraries(False):
+            t.call(push(library))
+        equal([job.data for job in stored(t, 0)], libraries(False))
+        equal(inspect.iscoroutinefunction(t.queue.push), True)
+
+
+@trial
+def a_push_that_waits_behind_a_rollback_is_refused(t):
+    async def push():
+        async with connect("async psycopg", autocommit=True) as connection:
+            await connection.execute("BEGIN")
+            statements = [connection.execute(sql) for sql in ("SELECT pg_sleep(0.2)", "ROLLBACK")]
+            with raises(TransactionError, "nothing was written"):
+                await asyncio.gather(*statements, t.queue.push("late", connection=connection))
+
+    if not t.blocking:
         t.call(push())
-        equal([job.data for job in stored(t, 0)], ["kept"])
+        equal(stored(t, 0), [])
+
+
+@trial
+def an_async_session_that_is_scoped_to_its_task_pushes(t):
+    async def push():
+        engine = create_async_engine(SQLALCHEMY_URL, poolclass=sqlalchemy.NullPool)
+        sessions = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+        await t.queue.push("scoped", connection=sessions)
+        await sessions.commit()
+        await sessions.remove()
+
+    if not t.blocking:
+        t.call(push())
+        equal([job.data for job in stored(t, 0)], ["scoped"])
 
 
 @trial
@@ -229,21 +278,23 @@ def a_key_and_a_schedule_never_change_each_others_timer(t):
 
 
 @trial
-def an_adapter_needs_a_receipt_only_if_a_transaction_is_required(t):
-    def push(payload, returned):
+def an_adapter_needs_a_transaction_and_on_request_a_receipt(t):
+    def push(payload, returned, autocommit=False):
         def execute(_self, sql, values):
             return returned(connection.execute(sql, values), sql)
 
         async def execute_async(self, sql, values):
             return execute(self, sql, values)
 
-        with psycopg.connect(URL) as connection:
+        with psycopg.connect(URL, autocommit=autocommit) as connection:
             adapter = type(t.name, (), {"execute": execute if t.blocking else execute_async})()
             t.call(t.queue.push(payload, connection=adapter))
 
     silent = (lambda _cursor, _sql: None, lambda _cursor, sql: [sql], lambda cursor, _sql: cursor.close() or cursor)
     for returned in silent:
         push("silent", returned)
+        with raises(TransactionError, "nothing was written"):
+            push("late", returned, autocommit=True)
     equal(sum(f"{t.name} returned no row" in line for line in logged), 1)
     t.connect(require_transaction=True)
     push("rows", lambda cursor, _sql: cursor.fetchall())

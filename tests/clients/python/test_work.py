@@ -234,7 +234,7 @@ class Decisions(ConsumerTest):
             ("newest_only", lambda **option: queue.worker(print, group="g", **option)._plan.newest_only),
             ("halve", lambda **option: queue.batch_worker(print, **option)._plan.halve),
             ("wait_for_earlier", lambda **option: "headers" in queue.message(1, **option).item),
-            ("require_transaction", lambda **option: Regent("http://127.0.0.1", **option)._receipts._is_strict),
+            ("require_transaction", lambda **option: Regent("http://127.0.0.1", **option)._receipts._is_checked),
         ):
             self.assertEqual([call(**{name: value}) for value in (0, "", 1, "True")], [False, False, True, True])
             self.assertRaisesRegex(ValueError, f"{name} must be True or False", call, **{name: "false"})

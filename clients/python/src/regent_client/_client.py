@@ -33,8 +33,8 @@ class ClientOptions(TypedDict, total=False):
     """Returns headers for each pushed message, such as the current trace. It runs in the context of the caller."""
     spool_ordered: bool
     """Lets a broker spool pushes to an ordered queue while the database is unavailable, which can reorder them. Default: False."""
-    require_transaction: bool
-    """Refuses a `connection` that is not in a transaction, because it has ended or commits each statement by itself. Default: False."""
+    require_transaction: bool | None
+    """False allows a `connection` that is not in a transaction. True also refuses an adapter that returns no rows."""
 
 
 class ScheduleOptions(TypedDict, total=False):
@@ -58,7 +58,8 @@ class BaseRegent:
         self._message_headers: Callable[[], Mapping[str, str] | None] | None = rest.pop("message_headers", None)
         if not (self._message_headers is None or callable(self._message_headers)):
             raise TypeError("message_headers must be a function that returns the headers")
-        require_transaction = switch("require_transaction", rest.pop("require_transaction", False))
+        if (require_transaction := rest.pop("require_transaction", None)) is not None:
+            require_transaction = switch("require_transaction", require_transaction)
         self._api = Api(url, **rest)
         self._receipts = Receipts(require_transaction, ClientTenant(self._api._headers, self._api._token))
         self._capture: Capture | None = None

@@ -4,8 +4,9 @@ import asyncio
 import importlib
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 SUPPORTED = (
@@ -29,20 +30,71 @@ def first_row(connection: Any, sql: str, values: list[str]) -> Any:
         return _fetch(source)
 
 
-async def first_row_async(connection: Any, sql: str, values: list[str]) -> Any:
+async def first_row_async(connection: Any, sql: str, values: list[str], on_turn: Callable[[], None] | None) -> Any:
+    """If the connection `reports_its_turn`, it calls `on_turn` just before it sends the statement."""
     _check(connection := _behind_cursor(connection))
     if not (_is_known_as_async(connection) or await _returns_awaitables(connection)):
         raise _wrong_client(connection, "a blocking", "Regent")
     if _comes_from("asyncpg", connection):
         return await connection.fetchval(*_arguments(connection, sql, values))
-    with _as_tuples(source := _source(await connection.execute(*_arguments(connection, sql, values)), connection)):
+    arguments = (_watched_sql()(sql, on_turn), values) if on_turn else _arguments(connection, sql, values)
+    with _as_tuples(source := _source(await connection.execute(*arguments), connection)):
         row = _fetch(source)
         return await row if inspect.isawaitable(row) else row
 
 
-def begins_transactions(connection: Any) -> bool:
-    """Whether the library is known to run every statement in a transaction."""
-    return _comes_from("psycopg", connection) and getattr(getattr(connection, "connection", connection), "autocommit", True) is False
+def is_in_transaction(connection: Any) -> bool:
+    """Whether a statement that starts now is known to run in a transaction, which saves the check its round trip."""
+    connection = _behind_cursor(connection)
+    if _comes_from("asyncpg", connection):
+        # asyncpg refuses a statement while another, such as a rollback, is under way.
+        return not hasattr(connection, "acquire") and bool(connection.is_in_transaction())
+    if _comes_from("django", connection):
+        return getattr(connection, "in_atomic_block", False) is True
+    return (_comes_from("psycopg", connection) or _comes_from("psycopg2", connection)) and getattr(connection, "autocommit", True) is False
+
+
+def returns_rows(connection: object) -> bool:
+    return any(_comes_from(package, connection) for package in ("psycopg", "psycopg2", "asyncpg", "sqlalchemy", "django"))
+
+
+def reports_its_turn(connection: Any) -> bool:
+    """The statements of several tasks queue for psycopg's lock. In a pipeline, its status would be outdated."""
+    connection = _behind_cursor(connection)
+    return _comes_from("psycopg", connection) and hasattr(connection, "pgconn") and not connection.pgconn.pipeline_status
+
+
+def would_autocommit(connection: Any) -> bool:
+    connection = _behind_cursor(connection)
+    return bool(connection.autocommit and connection.info.transaction_status.name == "IDLE")
+
+
+@cache
+def _watched_sql() -> Any:
+    """psycopg renders a statement once it holds the connection's lock, so no other can come between a check there and the statement."""
+
+    class Watched(importlib.import_module("psycopg.sql").SQL):  # type: ignore[misc]
+        def __init__(self, sql: str, on_turn: Callable[[], None]) -> None:
+            super().__init__(sql)
+            self._on_turn = on_turn
+
+        def as_bytes(self, context: object = None) -> Any:
+            self._on_turn()
+            return super().as_bytes(context)
+
+    return Watched
+
+
+def savepoint_of(connection: Any) -> object:
+    """A value that changes when a savepoint of the library begins or ends. asyncpg needs none, because it refuses concurrent calls."""
+    connection = _behind_cursor(connection)
+    if _comes_from("psycopg", connection):
+        return getattr(connection, "_num_transactions", None)
+    if _comes_from("sqlalchemy", connection):
+        connection = _behind_registry(connection)
+        connection = getattr(connection, "sync_session", None) or getattr(connection, "sync_connection", None)
+        return connection and connection.get_nested_transaction()
+    return None
 
 
 def report_write(connection: Any) -> None:
@@ -50,7 +102,7 @@ def report_write(connection: Any) -> None:
     manager = sys.modules.get("zope.sqlalchemy.datamanager")
     if manager is None or not _comes_from("sqlalchemy", connection):
         return
-    session = connection() if hasattr(connection, "registry") and callable(connection) else connection
+    session = _behind_registry(connection)
     session = getattr(session, "sync_session", session)
     # `mark_changed` would take over a session that is not managed yet, and no public call tells those apart.
     managed = manager._SESSION_STATE
@@ -61,6 +113,11 @@ def report_write(connection: Any) -> None:
         for owner in filter(None, (reference() for reference in managed.keyrefs())):
             if connection in getattr(owner.get_transaction(), "_connections", ()):
                 manager.mark_changed(owner)
+
+
+def _behind_registry(given: Any) -> Any:
+    """The session for which a scoped session of SQLAlchemy stands."""
+    return given() if hasattr(given, "registry") and callable(given) else given
 
 
 def _behind_cursor(given: Any) -> Any:

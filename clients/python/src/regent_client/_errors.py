@@ -57,7 +57,7 @@ class PushError(RegentError):
 
 
 class TransactionError(RegentError):
-    """The broker rolled back `ack_and_push`, the worker has given the job up, or `require_transaction` refused a connection.
+    """The broker rolled back `ack_and_push`, the worker has given the job up, or a connection was outside the call's transaction.
 
     `reason` is `duplicate`, `ack_rejected`, `no_transaction` or another.
     """

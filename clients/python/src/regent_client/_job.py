@@ -11,6 +11,7 @@ from ._errors import TransactionError, ungroup
 from ._json import Json, encode
 from ._message import ORIGINAL_ID, Message, T, check_routes, timers, visible
 from ._receipts import Receipts
+from ._savepoints import pins_connection
 
 TURN_SECONDS = 0.01
 # The wait for the previous job's commit is bounded, because PostgreSQL would not see a deadlock in it.
@@ -158,6 +159,7 @@ class AsyncJob(BaseJob[T]):
         super().__init__(queue, delivery)
         self._api, self._receipts, self._run = api, receipts, run
 
+    @pins_connection
     async def ack(self, connection: object) -> None:
         """Completes the job in your SQL transaction. Call it last, and commit before the handler returns."""
         with self._acknowledging():

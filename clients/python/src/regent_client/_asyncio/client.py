@@ -14,6 +14,7 @@ from .._json import Json
 from .._message import Message, MessageOptions, PushResult, T, key_of, timers
 from .._pushes import Push, in_requests
 from .._queue_options import QueueOptions
+from .._savepoints import pins_connection
 from .._signals import Ending, Stop, signals
 from .._status import JobStatus, look_up
 from .._values import Name, switch
@@ -76,6 +77,7 @@ class AsyncRegent(BaseRegent):
         """The queues of a namespace, such as `mail.urgent` and `mail.bulk` for `mail`. Its workers serve the highest `priority` first."""
         return AsyncNamespace(self, name, payload, parse)
 
+    @pins_connection
     async def ack_batch(self, jobs: Iterable[AsyncJob[Any]], connection: object) -> None:
         """Completes jobs of a batch in your SQL transaction, with one statement. Call it last, and commit before the handler returns."""
         await ack_batch_async(jobs, connection, self._receipts, self._transport.run)
@@ -150,10 +152,12 @@ class AsyncQueue(BaseQueue[T], AsyncSource[T]):
         """Creates the queue if necessary, and sets options such as `ordered=False, retry_delay="5s"`. The others keep their values."""
         await self._client._transport.run(self._declare(options))
 
+    @pins_connection
     async def push(self, data: T, *, connection: object = None, **options: Unpack[MessageOptions]) -> PushResult:
         """Pushes one message, in the transaction of `connection` if there is one. Concurrent pushes share a request."""
         return (await self._push([self._message(data, options)], connection))[0]
 
+    @pins_connection
     async def push_many(self, messages: Iterable[T | Message[T]], *, connection: object = None) -> list[PushResult]:
         """Pushes up to 100,000 payloads or prepared messages, and returns a result for each. Those without a key share one request."""
         return await self._push(self._messages(messages), connection)
@@ -172,6 +176,7 @@ class AsyncQueue(BaseQueue[T], AsyncSource[T]):
             await client._producer.send(self.name, push)
         return push.results()
 
+    @pins_connection
     async def cancel(self, key: Name, *, connection: object = None) -> None:
         """Removes the message with this key unless it is already due, in the transaction of `connection` if there is one."""
         key = key_of(key)

@@ -13,6 +13,7 @@ from .._client import ClientOptions
 
 class Options(NamedTuple):
     database: str = DEFAULT_DB_ALIAS
+    ignore_other_databases: bool = False
     push: str = "sql"
     modules: Sequence[str] = ()
     client: Mapping[str, Any] = {}
@@ -29,6 +30,7 @@ def read(alias: str, params: Mapping[str, Any]) -> Options:
     for name, is_valid, expected in (
         ("QUEUES", _are_names(queues), "a list of queue names"),
         ("DATABASE", options.database in connections, "an alias in DATABASES"),
+        ("IGNORE_OTHER_DATABASES", isinstance(options.ignore_other_databases, bool), "True or False"),
         ("PUSH", options.push in ("sql", "http"), "'sql' or 'http'"),
         ("MODULES", _are_names(options.modules), "a list of module names"),
         ("CLIENT", isinstance(options.client, Mapping), "a dictionary of arguments for Regent, such as url"),

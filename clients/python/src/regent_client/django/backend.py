@@ -1,12 +1,14 @@
 """The backend for `django.tasks`, which exists since Django 6.0."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.signals import task_enqueued
@@ -16,7 +18,7 @@ from django.utils.json import normalize_json
 from .. import Message, Regent
 from .._json import encode
 from . import _options
-from ._commit import after_commits, other_transactions
+from ._commit import ONLY_OWN, after_commits, other_transactions
 from ._partition import PartitionedTask, in_partition
 from ._registry import require_registered
 
@@ -91,23 +93,24 @@ class RegentBackend(BaseTaskBackend):
         own, in_sql = connections[self._options.database], self._options.push == "sql"
         if in_sql and own.vendor != "postgresql":
             raise ImproperlyConfigured(f"The database {own.alias!r} is not PostgreSQL, so {OVER_HTTP}.")
-        others = other_transactions(own)
-        if in_sql and not others:
-            self._push(message, result, own)
-        else:
+        others = [] if self._options.ignore_other_databases else other_transactions(own)
+        if not in_sql:
             # After the commit, it would be too late to refuse a value such as NaN.
             encode(payload)
-            after_commits(others or [own], partial(self._push_alone if in_sql else self._push, message, result))
+            after_commits([own, *others], partial(self._push, message, result))
+        elif others:
+            raise transaction.TransactionManagementError(
+                f"The task would be stored in the database {own.alias!r}, so it cannot share the outcome of the open transaction in "
+                f"{others[0].alias!r}. Enqueue it after that transaction, or {ONLY_OWN}."
+            )
+        else:
+            self._push(message, result, own)
         return result
 
-    def _push_alone(self, message: Message[Any], result: "TaskResult[..., Any]") -> None:
-        # A client with `require_transaction` would refuse autocommit.
-        with transaction.atomic(using=self._options.database):
-            self._send(message, result, connections[self._options.database])
-        task_enqueued.send(type(self), task_result=result)
-
-    def _push(self, message: Message[Any], result: "TaskResult[..., Any]", connection: object = None) -> None:
-        self._send(message, result, connection)
+    def _push(self, message: Message[Any], result: "TaskResult[..., Any]", connection: BaseDatabaseWrapper | None = None) -> None:
+        # The client refuses a connection that is not in a transaction.
+        with transaction.atomic(using=connection.alias) if connection and connection.get_autocommit() else nullcontext():
+            self._send(message, result, connection)
         task_enqueued.send(type(self), task_result=result)
 
     def _send(self, message: Message[Any], result: "TaskResult[..., Any]", connection: object) -> None:
