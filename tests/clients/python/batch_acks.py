@@ -48,6 +48,7 @@ def a_batch_that_raises_before_its_ack_is_halved(t):
             await result(t.regent.ack_batch(jobs, connection))
         t.seen.extend(job.id for job in jobs)
 
+    t.declare(retry_limit=3)
     t.push("a1", "a2", "a3", "a4", "b1")
     t.complete(handle, size=5, retry_delays=[])
     equal((sorted(t.seen), list(t.dead())), (["a1", "a2", "a4", "b1"], ["a3"]))

@@ -292,7 +292,7 @@ def only_the_newest_job_runs(t):
     t.call(t.queue.push_many([1, 2]))
     t.drain(group="newest", newest_only=True)
     equal((t.seen[2:], t.has_logged("Default")), ([2], True))
-    t.drain(group="every")
+    t.drain(group="every", start="all")
     with raises(RequestError, "new group"):
         t.drain(group="every", newest_only=True)
 

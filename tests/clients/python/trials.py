@@ -12,6 +12,7 @@ import connections
 import features
 import network
 import options
+import order
 import process
 import safety
 import sharing
@@ -31,7 +32,7 @@ def passes(trial, blocking, ordered):
 
 
 def main(only, in_server=False):
-    modules = [safety, features, batches, batch_acks, slow_batches, network, options, worker_defaults]
+    modules = [safety, features, batches, batch_acks, slow_batches, network, options, order, worker_defaults]
     modules += () if in_server else (process, connections, sharing)
     runs = [
         (trial, blocking, ordered)

@@ -1,5 +1,6 @@
 """mypy checks this file. An unnecessary `type: ignore` is an error, so each one asserts that its line is rejected."""
 
+import math
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Literal, assert_type
@@ -18,8 +19,9 @@ class Deleted:
 
 
 Event = Created | Deleted
-regent = Regent(require_transaction=True)
+regent = Regent(spool_ordered=True)
 events = assert_type(regent.queue("events", Event), Queue[Event])
+assert_type(regent.queue("scans", bytes), Queue[bytes]).worker(print, retry_limit=math.inf)
 assert_type(regent.queue("any"), Queue[Any])
 assert_type(regent.queue("created", Created), Queue[Created])
 assert_type(regent.queue("prices", parse=Decimal, dump=str), Queue[Decimal])

@@ -32,7 +32,7 @@ def a_new_group_on_a_job_queue_with_finished_jobs_states_its_start(t):
     t.call(t.queue.declare(ordered=False))
     t.push("a")
     t.drain()
-    with raises(RequestError, "state its start"):
+    with raises(RequestError, "start='all' or start='new'"):
         t.drain(group="g")
     t.drain(group="g", start="all")
     t.drain(group="g")

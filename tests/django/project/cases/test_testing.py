@@ -1,6 +1,6 @@
 import asyncio
 
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TestCase
 from regent_client import AsyncRegent, Regent, RegentError, UnavailableError
 from regent_client.django.testing import BrokerTestCase, real_broker
@@ -31,13 +31,16 @@ class WithBroker(BrokerTestCase):
         self.assertEqual(regent.request("GET", "/api/v1/resources/queues")["queues"], [])
         self.assertEqual(regent.request("GET", "/api/v1/timers/later?mode=count&prefix=push")["count"], 0)
         self.assertEqual(regent.queue("a/b & é").push(1, id="same").status, "queued")
-        regent.queue("later").push(1, delay=60, connection=connection)
+        with transaction.atomic():
+            regent.queue("later").push(1, delay=60, connection=connection)
         regent.queue("later").push(1, delay=60)
         seen = []
-        regent.queue("staged").push(1, connection=connection)
+        with transaction.atomic():
+            regent.queue("staged").push(1, connection=connection)
         regent.queue("staged").work(seen.append, until_empty=True)
         self.assertEqual(len(seen), 1)
-        regent.queue("staged").push(2, connection=connection)
+        with transaction.atomic():
+            regent.queue("staged").push(2, connection=connection)
 
     def test_a_test_sees_nothing_of_another(self) -> None:
         self.leave_things_behind()

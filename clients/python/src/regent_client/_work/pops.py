@@ -10,7 +10,7 @@ from .._json import Json, decode_pop
 from .._log import log
 from .lease import Lane, Lease
 from .link import Link
-from .options import Plan
+from .options import DEFAULT_GROUP, Plan
 
 POLL_SECONDS = 20
 # With `until_empty`, a pop waits just long enough for messages from SQL and from other brokers.
@@ -74,7 +74,8 @@ class Pops:
         except RequestError as error:
             if error.status != 409 or self._plan.start:
                 raise
-            raise RequestError(f"{error}. To create this group, give its worker the option start='all' or start='new'", 409) from None
+            starts = "start='all'" if self._plan.group == DEFAULT_GROUP else "start='all' or start='new'"
+            raise RequestError(f"{error}. To create this group, give its worker the option {starts}", 409) from None
 
     def note_priority(self, lease: Lease, popped: Json) -> None:
         lease.priority = popped.get("priority", 0)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from regent_client.django._declarations import Declarations
     from regent_client.django.backend import RegentBackend
 
-WORK_OPTIONS = ("concurrency", "timeout_seconds", "shutdown_seconds", "lease_seconds", "retry_limit", "retry_delays", "start", "until_empty")
+WORK_OPTIONS = "concurrency timeout_seconds shutdown_seconds lease_seconds retry_limit retry_delays start until_empty".split()
 DECLARE_INTERVAL_SECONDS = 1
 # EX_TEMPFAIL of sysexits.h.
 PENDING_CODE = 75
