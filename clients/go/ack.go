@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"net/http"
 	"runtime"
-	"sync"
 	"time"
 )
 
@@ -41,7 +40,6 @@ type nack struct {
 	Probe bool `json:"probe,omitzero"`
 
 	failure *failure
-	probes  *sync.WaitGroup // waits for the verdict on a probe
 }
 
 type verdict struct {
@@ -54,8 +52,8 @@ func (v verdict) isRetryable() bool  { return v.Code == "retryable" }
 func (v verdict) wasCompleted() bool { return v.Code == "already_completed" }
 func (v verdict) isRejection() bool  { return !v.Success && !v.isRetryable() && !v.wasCompleted() }
 
-func newNack(d *delivery, f *failure, probes *sync.WaitGroup) *nack {
-	n := &nack{Status: f.status.String(), KeepLease: true, Error: f.text, Probe: probes != nil, failure: f, probes: probes}
+func (s *state) newNack(d *delivery, f *failure) *nack {
+	n := &nack{Status: f.status.String(), KeepLease: true, Error: f.text, failure: f}
 	switch {
 	case f == handedBack:
 	case f.status == retry && d.Attempt > d.Failures+1:
@@ -68,9 +66,6 @@ func newNack(d *delivery, f *failure, probes *sync.WaitGroup) *nack {
 	// Either value also says that the later jobs of the lane have not run.
 	if d.lane.started <= d.index+1 {
 		n.Started = new(d.lane.started > d.index)
-	}
-	if n.Probe {
-		probes.Add(1)
 	}
 	return n
 }
@@ -85,18 +80,43 @@ func retryDelay(failures int) time.Duration {
 }
 
 // addAck queues the outcome of a job.
-func (w *worker) addAck(d *delivery, n *nack) {
+func (s *state) addAck(d *delivery, n *nack) {
 	l := d.lane.lease
 	l.users++
-	w.unconfirmed++
-	w.acks = append(w.acks, ack{ID: d.ID, PartitionID: d.PartitionID, LeaseID: l.id, Offset: d.Offset, nack: n, job: d})
-	notify(w.ackAdded)
-	if n != nil || !l.acksMayWait || len(w.acks) >= maxPrefetch {
-		notify(w.ackUrgent)
+	s.unconfirmed++
+	d.lane.unconfirmed++
+	s.acks = append(s.acks, ack{ID: d.ID, PartitionID: d.PartitionID, LeaseID: l.id, Offset: d.Offset, nack: n, job: d})
+	notify(s.ackAdded)
+	if n != nil || !l.acksMayWait || len(s.acks) >= maxPrefetch {
+		notify(s.ackUrgent)
 	}
 }
 
-// sendAcks sends one request at a time, which keeps the acks in order. It takes mu.
+// whenConfirmed returns a channel that is closed once the lane's acks have their verdicts, or have been given up.
+func (l *lane) whenConfirmed() <-chan struct{} {
+	confirmed := cmp.Or(l.confirmed, make(chan struct{}))
+	if l.unconfirmed == 0 {
+		close(confirmed)
+	} else {
+		l.confirmed = confirmed
+	}
+	return confirmed
+}
+
+// takeAcks returns the waiting acks, and keeps spare for the next ones.
+func (s *state) takeAcks(spare []ack) []ack {
+	for _, signal := range [...]chan struct{}{s.ackAdded, s.ackUrgent} {
+		select {
+		case <-signal:
+		default:
+		}
+	}
+	acks := s.acks
+	s.acks = spare[:0]
+	return acks
+}
+
+// sendAcks sends one request at a time, which keeps the acks in order.
 func (w *worker) sendAcks() {
 	var acks []ack
 	for sentAt := (time.Time{}); w.alive.Err() == nil; {
@@ -111,11 +131,8 @@ func (w *worker) sendAcks() {
 		}
 		// Handlers that are ready to run get the chance to finish first, so that their acks share the request.
 		runtime.Gosched()
-		w.mu.Lock()
-		acks, w.acks = w.acks, acks[:0]
-		w.ackAdded, w.ackUrgent = make(chan struct{}, 1), make(chan struct{}, 1)
-		budget := w.leaseTime
-		w.mu.Unlock()
+		var budget time.Duration
+		w.update(func(s *state) { acks, budget = s.takeAcks(acks), s.leaseTime })
 		sentAt = time.Now()
 		for rest := acks; len(rest) > 0; {
 			n := 0
@@ -124,16 +141,14 @@ func (w *worker) sendAcks() {
 			}
 			w.report(w.deliver(rest[:n], budget))
 			w.logOutcomes(rest[:n])
-			w.mu.Lock()
-			w.confirm(rest[:n])
-			w.mu.Unlock()
+			w.update(func(s *state) { s.confirm(rest[:n]) })
 			rest = rest[n:]
 		}
 		clear(acks)
 	}
 }
 
-// deliver repeats acks for as long as their leases would keep the jobs from other workers. It does not need mu.
+// deliver repeats acks for as long as their leases would keep the jobs from other workers.
 func (w *worker) deliver(acks []ack, budget time.Duration) error {
 	open := make([]*ack, len(acks))
 	for i := range acks {
@@ -167,7 +182,7 @@ func (w *worker) deliver(acks []ack, budget time.Duration) error {
 	}
 }
 
-// logOutcomes does not need mu, so a slow logger holds up no renewal.
+// logOutcomes runs outside the mutex, so a slow logger holds up no renewal.
 func (w *worker) logOutcomes(acks []ack) {
 	rejected, reason := 0, ""
 	for _, a := range acks {
@@ -191,16 +206,21 @@ func (w *worker) logOutcomes(acks []ack) {
 	}
 }
 
-func (w *worker) confirm(acks []ack) {
+func (s *state) confirm(acks []ack) {
 	for _, a := range acks {
-		if a.nack != nil && a.Probe {
-			a.job.committed = a.verdict.wasCompleted()
-			a.probes.Done()
-		} else if a.verdict.isRejection() {
-			a.job.lane.rejected = true
+		l := a.job.lane
+		switch isProbe := a.nack != nil && a.Probe; {
+		case isProbe && a.verdict.wasCompleted():
+			a.job.own = ackCommitted
+		case !isProbe && a.verdict.isRejection():
+			l.rejected = true
 		}
-		w.unuse(a.job.lane.lease)
+		if l.unconfirmed--; l.unconfirmed == 0 && l.confirmed != nil {
+			close(l.confirmed)
+			l.confirmed = nil
+		}
+		s.unuse(l.lease)
 	}
-	w.unconfirmed -= len(acks)
-	notify(w.changed)
+	s.unconfirmed -= len(acks)
+	notify(s.changed)
 }

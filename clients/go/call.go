@@ -1,15 +1,9 @@
 package regent
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"iter"
-	"math/rand/v2"
-	"runtime/debug"
 	"slices"
-	"sync"
 	"time"
 )
 
@@ -25,66 +19,28 @@ var (
 	exited      = &failure{status: failed, text: "the handler called runtime.Goexit"}
 )
 
-// A call is one call of the handler. Its methods take the worker's mutex.
+// A call is one call of the handler.
 type call struct {
 	worker      *worker
 	jobs        []*delivery // those of each lane are adjacent and in order
+	began       time.Time
 	cancel      context.CancelCauseFunc
 	interrupted bool
 }
 
-// serve uses one slot for as long as lanes are ready. It takes mu.
-func (w *worker) serve(lanes []*lane) {
-	w.mu.Lock()
-	w.starting = false
-	w.dispatch()
-	defer func() {
-		// Lanes are left only if the handler has ended this goroutine.
-		for _, l := range lanes {
-			if l.call != nil && !l.released {
-				w.nack(l, exited)
-			} else if !l.released {
-				w.handBack(l)
-			}
-			l.call = nil
-		}
-		w.freeSlots++
-		w.dispatch()
-		notify(w.changed)
-		w.mu.Unlock()
-	}()
-	for ; lanes != nil; lanes = w.take() {
-		if slices.ContainsFunc(lanes, func(l *lane) bool { return l.lease.isSuspect }) {
-			// Other suspects need time to be handed back. It is random, or two that expired together could meet again and again.
-			w.unlocked(func() { sleep(w.stopping, 100*time.Millisecond+rand.N(300*time.Millisecond)) })
-		}
-		for jobs := w.nextJobs(lanes); len(jobs) > 0; jobs = w.nextJobs(lanes) {
-			w.process(jobs, false)
-		}
-	}
+// An outcome is how a call has ended for the jobs of one lane.
+type outcome struct {
+	lane        *lane
+	jobs        []*delivery
+	failure     *failure // nil if the handler has succeeded
+	interrupted bool
 }
 
-// nextJobs returns the jobs of the next call.
-func (w *worker) nextJobs(lanes []*lane) (jobs []*delivery) {
-	for _, l := range lanes {
-		if l.released {
-			continue
-		}
-		// Slow jobs must not keep other partitions waiting behind a lane that was taken for quick ones.
-		if w.BatchSize == 0 && l.next > 0 && len(l.jobs) > w.Concurrency && time.Since(l.readyAt) > maxSlotWait {
-			w.handBack(l)
-			continue
-		}
-		end := l.next + 1
-		if w.BatchSize > 0 && !(l.next == 0 && l.isRetry()) {
-			// A job that waits for earlier ones must not share their batch.
-			for end < l.end && l.jobs[end].DeadLettersBefore == nil {
-				end++
-			}
-		}
-		jobs = append(jobs, l.jobs[l.next:end]...)
-	}
-	return jobs
+// A sequel is what a slot has left to do after a call.
+type sequel struct {
+	again  []*delivery // the jobs of a failed batch, which run again in halves
+	probes []probe
+	pause  time.Duration
 }
 
 // byLane yields each lane with its part of the jobs.
@@ -103,193 +59,133 @@ func byLane(jobs []*delivery) iter.Seq2[*lane, []*delivery] {
 
 func (d *delivery) isDropped() bool { return d.lane.released || d.index >= d.lane.end }
 
-// process calls the handler, and settles the jobs or processes their halves.
-func (w *worker) process(jobs []*delivery, isHalf bool) {
-	began := time.Now()
-	for l := range byLane(jobs) {
-		if !l.released && (w.stopping.Err() != nil || l.isLost(began)) {
-			w.handBack(l)
+// begin returns the handler's context, or nil if none of the jobs may start.
+func (c *call) begin(s *state) (ctx context.Context) {
+	c.began = time.Now()
+	for l := range byLane(c.jobs) {
+		if !l.released && (s.stopping.Err() != nil || l.isLost(c.began)) {
+			s.handBack(l)
 		}
 	}
-	if jobs = slices.DeleteFunc(jobs, (*delivery).isDropped); len(jobs) == 0 {
-		return
+	if c.jobs = slices.DeleteFunc(c.jobs, (*delivery).isDropped); len(c.jobs) == 0 {
+		return nil
 	}
-	c := &call{worker: w, jobs: jobs}
-	f := w.invoke(c)
-	w.meanTime += (time.Since(began) - w.meanTime) / 8
-	w.recentJobs++
-
-	first, runnable := jobs[0], 0
-	for _, d := range jobs {
-		if !d.isDropped() {
-			runnable++
-		}
-	}
-	// A queue without retries wants no job to run twice.
-	mayHalve := f != nil && f.status != retry && !c.interrupted && w.BatchSize > 0 && first.lane.lease.retryLimit > 0
-	if mayHalve && runnable > 1 {
-		if !slices.ContainsFunc(jobs, func(d *delivery) bool { return d.staged }) {
-			w.halve(jobs, f, isHalf)
-			return
-		}
-		// The handler's ack may have committed. The unfinished jobs fail, and return alone, which shows the one that is meant.
-		f = &failure{status: failed, text: f.text, stack: f.stack}
-	}
-	w.settle(c, f)
-	if f == nil && !c.interrupted {
-		w.backoff = minBatchBackoff
-	} else if mayHalve && runnable == 1 && f.status == failed && first.Failures == 0 {
-		pause := w.backoff
-		w.backoff = min(2*w.backoff, maxBatchBackoff)
-		w.unlocked(func() { sleep(w.stopping, pause) })
-	}
-}
-
-func (w *worker) halve(jobs []*delivery, f *failure, isHalf bool) {
-	if !isHalf {
-		w.log.Warn("regent: a batch failed, and runs again in halves", append(f.attrs(), "jobs", len(jobs))...)
-	}
-	for l := range byLane(jobs) {
-		w.advance(l, 0)
-	}
-	jobs = slices.DeleteFunc(jobs, (*delivery).isDropped)
-	half := (len(jobs) + 1) / 2
-	w.process(jobs[:half], true)
-	w.process(jobs[half:], true)
-}
-
-// invoke releases mu while the handler runs.
-func (w *worker) invoke(c *call) (f *failure) {
-	var ctx context.Context
-	ctx, c.cancel = context.WithCancelCause(w.values)
 	for _, d := range c.jobs {
 		d.lane.call, d.lane.started, d.ackErr = c, max(d.lane.started, d.index+1), nil
 	}
-	w.unlocked(func() {
-		defer c.cancel(nil)
-		defer func() {
-			if value := recover(); value != nil {
-				f = newFailure(fmt.Errorf("panic: %v", value))
-				f.stack = debug.Stack()
-			}
-		}()
-		f = newFailure(w.handle(ctx, c))
-	})
+	ctx, c.cancel = context.WithCancelCause(s.values)
+	return ctx
+}
+
+// endCall decides what becomes of the jobs after the handler has returned f.
+func (s *state) endCall(c *call, f *failure) sequel {
+	s.meanTime += (time.Since(c.began) - s.meanTime) / 8
+	s.recentJobs++
 	for _, d := range c.jobs {
 		d.lane.call = nil
 		// A handler cannot complete a job by ignoring the error of its ack.
-		if f == nil && d.ackErr != nil && !d.staged {
+		if f == nil && d.ackErr != nil && d.own == notAcked {
 			d.fail(d.ackErr)
 		}
 	}
-	return f
+	switch {
+	case c.interrupted:
+		// The handler may have returned early.
+		f = handedBack
+	case f == nil:
+		s.backoff = minBatchBackoff
+	// A limit of no retries means that no job may run twice.
+	case s.BatchSize > 0 && f.status != retry && c.jobs[0].lane.lease.retryLimit > 0:
+		return s.endFailedBatch(c, f)
+	}
+	return s.settleCall(c, f)
+}
+
+// endFailedBatch narrows a failure down to the job that has caused it.
+func (s *state) endFailedBatch(c *call, f *failure) sequel {
+	runnable := slices.DeleteFunc(slices.Clone(c.jobs), (*delivery).isDropped)
+	switch {
+	case len(runnable) <= 1:
+		rest := s.settleCall(c, f)
+		if len(runnable) == 1 && f.status == failed && c.jobs[0].Failures == 0 {
+			rest.pause, s.backoff = s.backoff, min(2*s.backoff, maxBatchBackoff)
+		}
+		return rest
+	case slices.ContainsFunc(c.jobs, func(d *delivery) bool { return d.own != notAcked }):
+		// The handler's ack may have committed. The unfinished jobs fail, and return alone, which shows the one that is meant.
+		return s.settleCall(c, &failure{status: failed, text: f.text, stack: f.stack})
+	}
+	// Lanes whose first job was failed by Job.Fail end here.
+	for l := range byLane(c.jobs) {
+		s.advance(l, 0)
+	}
+	return sequel{again: runnable}
+}
+
+// settleCall settles each lane, unless it must first ask the broker about the handler's own acks.
+func (s *state) settleCall(c *call, f *failure) (rest sequel) {
+	for l, jobs := range byLane(c.jobs) {
+		o := outcome{l, jobs, f, c.interrupted}
+		switch acked := o.ownAcks(); {
+		case l.released:
+		case len(acked) == 0:
+			s.settle(o)
+		case o.endsWithOwnAck():
+			s.releaseUnverified(l, acked)
+		default:
+			rest.probes = append(rest.probes, s.probe(o))
+		}
+	}
+	return rest
+}
+
+// settle turns an outcome into acks.
+func (s *state) settle(o outcome) {
+	switch l, last := o.lane, o.jobs[len(o.jobs)-1].index; {
+	case o.interrupted && time.Now().After(l.lease.expiresAt):
+		// The broker may hold the lease a moment longer. A nack would then keep the loss from counting towards maxDeliveries.
+		s.release(l)
+	case o.failure != nil && l.next <= last && (l.next < l.end || o.interrupted):
+		s.nack(l, o.failure)
+	default:
+		s.advance(l, last+1)
+	}
 }
 
 // interrupt cancels the call that has jobs of the lane. A batch is interrupted as a whole.
-func (w *worker) interrupt(l *lane, cause error) {
+func (s *state) interrupt(l *lane, cause error) {
 	if c := l.call; c != nil && !c.interrupted {
 		c.interrupted = true
 		c.cancel(cause)
-		w.log.Warn("regent: interrupted a handler", "job", l.jobs[l.next].ID, "cause", cause)
-	}
-}
-
-// settle turns the end of a call into acks.
-func (w *worker) settle(c *call, f *failure) {
-	if c.interrupted {
-		// The handler may have returned early.
-		f = handedBack
-	}
-	w.verify(c, f)
-	for l, part := range byLane(c.jobs) {
-		last := part[len(part)-1].index
-		switch {
-		case l.released:
-		case c.interrupted && time.Now().After(l.lease.expiresAt):
-			// The broker may hold the lease a moment longer. A nack would then keep the loss from counting towards maxDeliveries.
-			w.release(l)
-		case f != nil && l.next <= last && (l.next < l.end || c.interrupted):
-			w.nack(l, f)
-		default:
-			w.advance(l, last+1)
-		}
-	}
-}
-
-// verify finds out whether the handler's own acks have committed, which only the broker knows. If one has not,
-// the ack of the next job would complete that job too. It moves each lane past its committed jobs, or releases it.
-func (w *worker) verify(c *call, f *failure) {
-	var probed [][]*delivery
-	var probes *sync.WaitGroup
-	for l, part := range byLane(c.jobs) {
-		if l.released || !part[0].staged {
-			continue
-		}
-		if n := slices.IndexFunc(part, func(d *delivery) bool { return !d.staged }); n >= 0 {
-			part = part[:n]
-		}
-		last := part[len(part)-1]
-		if f == nil && l.failure == nil && last.index == len(l.jobs)-1 && last.ackErr == nil {
-			l.lease.unverified = append(l.lease.unverified, part...)
-			w.release(l)
-			continue
-		}
-		if probed = append(probed, part); probes == nil {
-			probes = new(sync.WaitGroup)
-		}
-		for _, d := range part {
-			own := cmp.Or(d.ackErr, uncommitted)
-			if d.index == l.end {
-				own = l.failure
-			}
-			w.addAck(d, newNack(d, cmp.Or(f, own), probes))
-		}
-	}
-	if probes != nil {
-		w.unlocked(probes.Wait)
-	}
-	for _, part := range probed {
-		switch l := part[0].lane; {
-		case l.released:
-		case slices.ContainsFunc(part, func(d *delivery) bool { return !d.committed }):
-			w.release(l)
-		default:
-			if l.next = part[len(part)-1].index + 1; l.end < l.next {
-				// Fail came too late for its job. The handler has skipped the later ones.
-				l.end, l.failure = l.next, handedBack
-			}
-			if f != nil && f.status != retry {
-				w.log.Warn("regent: a handler failed after its ack had committed", f.attrs()...)
-			}
-		}
+		s.log.Warn("regent: interrupted a handler", "job", l.jobs[l.next].ID, "cause", cause)
 	}
 }
 
 // advance completes the jobs before index. It releases the lane if that has no further job to run.
-func (w *worker) advance(l *lane, index int) {
+func (s *state) advance(l *lane, index int) {
 	if l.released {
 		return
 	}
 	for ; l.next < min(index, l.end); l.next++ {
-		w.addAck(l.jobs[l.next], nil)
+		s.addAck(l.jobs[l.next], nil)
 	}
 	if l.next == len(l.jobs) {
-		w.release(l)
+		s.release(l)
 	} else if l.next == l.end {
-		w.nack(l, l.failure)
+		s.nack(l, l.failure)
 	}
 }
 
 // nack reports the lane's next job, which also gives back the later ones.
-func (w *worker) nack(l *lane, f *failure) {
-	w.addAck(l.jobs[l.next], newNack(l.jobs[l.next], f, nil))
+func (s *state) nack(l *lane, f *failure) {
+	s.addAck(l.jobs[l.next], s.newNack(l.jobs[l.next], f))
 	if f != handedBack && l.next+1 < len(l.jobs) {
-		w.recentJobs /= 2
+		s.recentJobs /= 2
 	}
-	w.release(l)
+	s.release(l)
 }
 
-func (w *worker) handBack(l *lane) { w.nack(l, handedBack) }
+func (s *state) handBack(l *lane) { s.nack(l, handedBack) }
 
 func (f *failure) attrs() []any {
 	if f.stack != nil {
@@ -306,43 +202,9 @@ func (d *delivery) fail(f *failure) {
 }
 
 func (c *call) fail(d *delivery, f *failure) {
-	c.worker.mu.Lock()
-	defer c.worker.mu.Unlock()
-	if d.lane.call == c {
-		d.fail(f)
-	}
-}
-
-// stage checks that the handler may acknowledge the jobs in its transaction. From then on, they may be complete.
-func (c *call) stage(jobs []*delivery) error {
-	c.worker.mu.Lock()
-	defer c.worker.mu.Unlock()
-	named := make(map[*delivery]bool, len(jobs))
-	for _, d := range jobs {
-		named[d] = true
-	}
-	for _, d := range jobs {
-		switch l := d.lane; {
-		case l.call != c || l.released:
-			return errors.New("regent: a job cannot be acknowledged after its handler has returned, or its worker has stopped")
-		case d.index >= l.end:
-			return fmt.Errorf("regent: job %s cannot be acknowledged, because it or an earlier job of its partition has failed", d.ID)
-		case d.index > l.next && !named[l.jobs[d.index-1]]:
-			return fmt.Errorf("regent: the ack of job %s would also complete job %s, so pass both to AckBatch", d.ID, l.jobs[d.index-1].ID)
-		}
-	}
-	for _, d := range jobs {
-		d.staged = true
-	}
-	return nil
-}
-
-func (c *call) recordAck(jobs []*delivery, f *failure) {
-	c.worker.mu.Lock()
-	defer c.worker.mu.Unlock()
-	for _, d := range jobs {
+	c.worker.update(func(*state) {
 		if d.lane.call == c {
-			d.ackErr = f
+			d.fail(f)
 		}
-	}
+	})
 }

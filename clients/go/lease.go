@@ -5,11 +5,10 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"sync"
 	"time"
 )
 
-// A lease covers the jobs of one pop. It belongs to the worker's mutex, apart from the fields that are set before its jobs start.
+// A lease covers the jobs of one pop. The first group of its fields is set before its jobs start.
 type lease struct {
 	id          string
 	ordered     bool
@@ -26,179 +25,147 @@ type lease struct {
 	unverified []*delivery
 }
 
-// A lane is jobs that run one after another: a partition's part of a pop, or a single job of an unordered queue.
-type lane struct {
-	key     laneKey
-	lease   *lease
-	jobs    []*delivery
-	readyAt time.Time
-
-	next     int      // the first job that is not complete
-	started  int      // how many jobs a handler has received
-	end      int      // the first job that has failed, or len(jobs)
-	failure  *failure // of that job; it is sent when the earlier jobs are complete
-	call     *call    // the call of the handler that has some of the jobs
-	rejected bool     // the broker has refused an ack, although the lease may continue for other lanes
-	released bool
-}
-
-// Lanes with the same key never run at the same time.
-type laneKey struct {
-	partition string
-	offset    int64 // only on an unordered queue
-}
-
-func (l *lane) isRetry() bool             { return l.jobs[0].Failures > 0 }
-func (l *lane) isLost(now time.Time) bool { return l.rejected || now.After(l.lease.expiresAt) }
-
 func (l *lease) extend(from time.Time, d time.Duration) {
 	l.renewAt, l.expiresAt = from.Add(d/3), from.Add(d)
 }
 
-func (w *worker) unuse(l *lease) {
+func (s *state) unuse(l *lease) {
 	if l.users--; l.users == 0 {
-		w.forget(l)
+		s.forget(l)
 	}
 }
 
 // forget ends a lease for good, even if a late renewal succeeds, because its handlers are being interrupted.
-func (w *worker) forget(l *lease) {
-	delete(w.leases, l)
-	l.expiresAt = time.Time{}
-	if l.isSuspect {
-		l.isSuspect = false
+func (s *state) forget(l *lease) {
+	if _, isHeld := s.leases[l]; isHeld && l.isSuspect {
 		suspects.leave()
 	}
+	delete(s.leases, l)
+	l.expiresAt = time.Time{}
 }
 
-// keepLeases renews leases, and gives up the jobs that are lost or have waited too long. It takes mu.
+// A renewal is one request that extends leases.
+type renewal struct {
+	leases   []*lease
+	sentAt   time.Time
+	duration time.Duration
+	budget   time.Duration // until the last of the leases expires
+}
+
+type renewalReply struct {
+	Success       *bool
+	Ended, Locked []string
+}
+
+// keepLeases renews leases, and gives up the jobs that are lost or have waited too long.
 func (w *worker) keepLeases() {
 	for sleep(w.alive, tick) {
-		w.mu.Lock()
-		now := time.Now()
-		// Waiting for a slow broker must not shrink the pops, which would load it even more.
-		if w.freeSlots < w.Concurrency {
-			w.recentJobs /= 2
-		}
-		w.dispatch()
-		if w.stopping.Err() == nil {
-			w.evict(func(l *lane) bool {
-				overdue := w.active[l.key] == l && now.Sub(l.readyAt)-maxSlotWait > w.BatchWait
-				if overdue {
-					w.recentJobs = 0
-				}
-				return overdue || l.isLost(now)
-			})
-		}
-		w.renewDue(now)
-		w.interruptLost(now)
-		notify(w.changed)
-		w.mu.Unlock()
+		w.renewAll(get(w, (*state).tick))
 	}
 }
 
-func (w *worker) interruptLost(now time.Time) {
-	for _, l := range w.active {
+func (w *worker) renewAll(renewals []renewal) {
+	for _, r := range renewals {
+		w.helpers.Go(func() { w.renew(r) })
+	}
+}
+
+func (w *worker) renew(r renewal) {
+	fields := struct {
+		Seconds int      `json:"seconds"`
+		Others  []string `json:"otherLeaseIds,omitempty"`
+	}{Seconds: int(r.duration.Seconds())}
+	for _, l := range r.leases[1:] {
+		fields.Others = append(fields.Others, l.id)
+	}
+	var reply renewalReply
+	err := w.client.do(w.alive, request{
+		method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(r.leases[0].id) + "/extend", value: fields, purpose: forWork, budget: r.budget,
+		parse: func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Success != nil },
+	})
+	if err != nil {
+		// The request has been retried for as long as the leases allow, so they now expire.
+		w.report(err)
+		return
+	}
+	w.renewAll(get(w, func(s *state) []renewal { return s.endRenewal(r, reply) }))
+}
+
+// tick returns the renewals that are due.
+func (s *state) tick() []renewal {
+	now := time.Now()
+	// Waiting for a slow broker must not shrink the pops, which would load it even more.
+	if s.freeSlots < s.Concurrency {
+		s.recentJobs /= 2
+	}
+	s.dispatch()
+	if s.stopping.Err() == nil {
+		s.evict(func(l *lane) bool {
+			overdue := s.active[l.key] == l && now.Sub(l.readyAt)-maxSlotWait > s.BatchWait
+			if overdue {
+				s.recentJobs = 0
+			}
+			return overdue || l.isLost(now)
+		})
+	}
+	renewals := s.dueRenewals(now)
+	s.interruptLost(now)
+	notify(s.changed)
+	return renewals
+}
+
+func (s *state) interruptLost(now time.Time) {
+	for _, l := range s.active {
 		// A handler's own ack ends the lease, which is no loss.
-		if l.call != nil && l.isLost(now) && !l.jobs[l.next].staged {
-			w.interrupt(l, ErrLeaseLost)
+		if l.call != nil && l.isLost(now) && l.jobs[l.next].own == notAcked {
+			s.interrupt(l, ErrLeaseLost)
 		}
 	}
 }
 
-func (w *worker) renewDue(now time.Time) {
+func (s *state) dueRenewals(now time.Time) (renewals []renewal) {
 	var due []*lease
-	for l := range w.leases {
+	for l := range s.leases {
 		switch {
 		case now.After(l.expiresAt):
-			w.forget(l)
+			s.forget(l)
 		// A batch that waits collects a lease with each pop. The gap between rounds lets those share their renewals.
-		case !l.renewing && now.After(l.renewAt) && now.Sub(w.renewedAt) > w.leaseTime/12:
+		case !l.renewing && now.After(l.renewAt) && now.Sub(s.renewedAt) > s.leaseTime/12:
 			due = append(due, l)
 			for _, d := range l.unverified {
-				w.addAck(d, newNack(d, uncommitted, new(sync.WaitGroup)))
+				s.addProbe(d, uncommitted)
 			}
 			l.unverified = nil
 		}
 	}
 	for chunk := range slices.Chunk(due, 1000) {
-		w.renewedAt = now
-		w.renew(chunk)
+		s.renewedAt, renewals = now, append(renewals, s.beginRenewal(chunk...))
 	}
+	return renewals
 }
 
-// renew starts one request.
-func (w *worker) renew(leases []*lease) {
-	sentAt, duration := time.Now(), w.leaseTime
-	budget, ids := minBackoff, []string{}
+func (s *state) beginRenewal(leases ...*lease) renewal {
+	r := renewal{leases: leases, sentAt: time.Now(), duration: s.leaseTime, budget: minBackoff}
 	for _, l := range leases {
-		l.renewing, budget, ids = true, max(budget, l.expiresAt.Sub(sentAt)), append(ids, l.id)
+		l.renewing, r.budget = true, max(r.budget, l.expiresAt.Sub(r.sentAt))
 	}
-	fields := map[string]any{"seconds": duration / time.Second}
-	if len(ids) > 1 {
-		fields["otherLeaseIds"] = ids[1:]
-	}
-	w.helpers.Go(func() {
-		var reply struct {
-			Success       *bool
-			Ended, Locked []string
-		}
-		err := w.client.do(w.alive, request{
-			method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(ids[0]) + "/extend", value: fields, purpose: forWork, budget: budget,
-			parse: func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Success != nil },
-		})
-		if err != nil {
-			// The request has been retried for as long as the leases allow, so they now expire.
-			w.report(err)
-			return
-		}
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		for _, l := range leases {
-			_, isHeld := w.leases[l]
-			switch l.renewing = false; {
-			case !isHeld:
-			// A broker of 0.7.0 ignores the other leases, and sends no lists.
-			case len(leases) > 1 && (reply.Ended == nil || slices.Contains(reply.Locked, l.id)):
-				w.renew([]*lease{l})
-			case slices.Contains(reply.Ended, l.id) || len(leases) == 1 && !*reply.Success:
-				w.forget(l)
-			default:
-				l.extend(sentAt, duration)
-			}
-		}
-		w.interruptLost(time.Now())
-	})
+	return r
 }
 
-// A suspect that must wait is handed back for this long, because a crash would also count against a job that is merely held.
-const suspectDelay = 2 * time.Second
-
-// A suspect is a job that may have crashed its process. A crash expires the leases of all workers in the process, so a harmless job
-// would reach MaxDeliveries together with the culprit. The broker separates the suspects of one queue, and this those of different ones.
-var suspects suspectGate
-
-type suspectGate struct {
-	mu     sync.Mutex
-	owner  *worker
-	leases int
-}
-
-// admit reports whether the suspect of this lease may run.
-func (g *suspectGate) admit(w *worker, l *lease) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.leases > 0 && g.owner != w {
-		return false
+// endRenewal returns the renewals of the leases that an ack was using, each of which needs a request of its own.
+func (s *state) endRenewal(r renewal, reply renewalReply) (again []renewal) {
+	for _, l := range r.leases {
+		_, isHeld := s.leases[l]
+		switch l.renewing = false; {
+		case !isHeld:
+		case slices.Contains(reply.Locked, l.id):
+			again = append(again, s.beginRenewal(l))
+		case slices.Contains(reply.Ended, l.id) || len(r.leases) == 1 && !*reply.Success:
+			s.forget(l)
+		default:
+			l.extend(r.sentAt, r.duration)
+		}
 	}
-	g.owner, g.leases, l.isSuspect = w, g.leases+1, true
-	return true
-}
-
-func (g *suspectGate) leave() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.leases--; g.leases == 0 {
-		g.owner = nil
-	}
+	s.interruptLost(time.Now())
+	return again
 }

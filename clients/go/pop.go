@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	maxPollTime = 20 * time.Second
+	defaultLease = 30 * time.Second
+	maxPollTime  = 20 * time.Second
 	// The pause after an empty pop that did not wait, as during pop maintenance.
 	emptyPopPause = 500 * time.Millisecond
 	// A pop this young may be about to return jobs, which would stay leased if a shutdown aborted it.
@@ -48,15 +49,14 @@ type delivery struct {
 	Attempt           int               `json:"attempt"`
 	Failures          int               `json:"failures"`
 	DeadLettersBefore *int              `json:"deadLettersBefore"` // only for a job that waits for earlier ones
-	Suspect           *bool             `json:"suspect"`
+	Suspect           bool              `json:"suspect"`
 
 	payload any // a pointer to the queue's type, or a *rawPayload
 	lane    *lane
 	index   int // in lane.jobs
 
-	staged    bool     // the handler has sent an ack in its own transaction, which may have rolled back
-	ackErr    *failure // of the latest such ack
-	committed bool     // the broker has confirmed that ack
+	own    ownAck
+	ackErr *failure // of the handler's latest ack
 }
 
 // A rawPayload has yet to be decoded. It is a type of its own, because a queue's type can be json.RawMessage.
@@ -85,30 +85,21 @@ func parsePopped[T any](body []byte) (response popped, ok bool) {
 
 func (d *delivery) isLastAttempt() bool { return d.Failures >= d.lane.lease.retryLimit }
 
-func (d *delivery) isSuspect() bool {
-	unexplained := d.Attempt - 1 - d.Failures
-	if d.Suspect == nil {
-		// A broker of 0.7.0 does not name its suspects, so earlier runs that were postponed look like crashes.
-		return unexplained > 1
-	}
-	return *d.Suspect && unexplained > 0
-}
+func (d *delivery) isSuspect() bool { return d.Suspect && d.Attempt > d.Failures+1 }
 
-// poll pops until the worker stops. It takes mu.
+// poll pops until the worker stops.
 func (w *worker) poll(queue string) error {
 	defer w.stop()
 	query := url.Values{
 		"consumerGroup": {w.Group}, "subscriptionMode": {string(cmp.Or(w.Start, StartAll))}, "guardStart": {fmt.Sprint(w.Start == "")},
-		"leaseSeconds": {fmt.Sprint(int(w.leaseTime.Seconds()))}, "preferLeaseTime": {fmt.Sprint(w.Lease == 0)},
+		"leaseSeconds": {fmt.Sprint(int(cmp.Or(w.Lease, defaultLease).Seconds()))}, "preferLeaseTime": {fmt.Sprint(w.Lease == 0)},
 		"conflation": {"false"}, "strictConflation": {"true"}, "fallbackMaxDeliveries": {fmt.Sprint(maxDeliveries)},
 		"details": {"true"}, "wait": {"true"},
 	}
 	path := "/api/v1/pop/queue/" + url.PathEscape(queue) + "?" + query.Encode()
 	for {
 		var size int
-		w.mu.Lock()
-		w.await(w.stopping, func() bool { size = w.demand(); return size > 0 })
-		w.mu.Unlock()
+		w.await(w.stopping, func(s *state) bool { size = s.demand(); return size > 0 })
 		if w.stopping.Err() != nil {
 			return nil
 		}
@@ -118,7 +109,6 @@ func (w *worker) poll(queue string) error {
 	}
 }
 
-// pop takes mu. Only it changes leaseTime and popBytes.
 func (w *worker) pop(path string, size int) error {
 	ctx, cancel := context.WithCancel(w.alive)
 	defer cancel()
@@ -127,7 +117,7 @@ func (w *worker) pop(path string, size int) error {
 
 	// A lease counts from the start of its pop, because a frozen process or a slow link can hide when the broker granted it.
 	// A poll must therefore leave most of the lease.
-	wait := min(w.leaseTime/3, maxPollTime)
+	wait := min(get(w, func(s *state) time.Duration { return s.leaseTime })/3, maxPollTime)
 	var sentAt time.Time
 	var response popped
 	err := w.client.do(ctx, request{
@@ -156,17 +146,15 @@ func (w *worker) pop(path string, size int) error {
 	case response.Conflation:
 		w.report(fmt.Errorf("regent: group %s skips all but the newest job of a partition, so use another group", w.Group))
 	case len(response.messages) > 0 && response.RetryLimit == nil:
-		w.report(errors.New("regent: the broker is too old: this client needs Regent 0.7.0 or newer to run a worker"))
+		w.report(errors.New("regent: the broker is too old: this client needs Regent 0.8.0 or newer to run a worker"))
 	case len(response.messages) == 0 && time.Since(sentAt) < wait/2:
 		sleep(w.stopping, emptyPopPause)
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if len(response.messages) < size {
-		w.recentJobs /= 2
-	}
-	if len(response.messages) > 0 {
-		w.accept(response, sentAt)
+	if isLate := get(w, func(s *state) bool { return s.accept(response, size, sentAt) }); isLate {
+		w.shrinkPops()
+		w.log.Warn("regent: a pop took longer than its lease, so its jobs are handed back")
+	} else if w.BatchWait > 0 && len(response.messages) > 0 {
+		time.AfterFunc(w.BatchWait, func() { w.update((*state).dispatch) })
 	}
 	return nil
 }
@@ -174,39 +162,35 @@ func (w *worker) pop(path string, size int) error {
 func (w *worker) shrinkPops() { w.popBytes = max(min(w.popBytes, firstPopBytes)/8, minPopBytes) }
 
 // accept starts the jobs of a response, or hands them back.
-func (w *worker) accept(response popped, sentAt time.Time) {
-	w.leaseTime = cmp.Or(time.Duration(response.LeaseSeconds)*time.Second, w.leaseTime)
-	w.unordered, w.truncated = !response.Ordered, response.Truncated
+func (s *state) accept(response popped, asked int, sentAt time.Time) (isLate bool) {
+	if len(response.messages) < asked {
+		s.recentJobs /= 2
+	}
+	if len(response.messages) == 0 {
+		return false
+	}
+	s.leaseTime = cmp.Or(time.Duration(response.LeaseSeconds)*time.Second, s.leaseTime)
+	s.unordered, s.truncated = !response.Ordered, response.Truncated
 	leased := &lease{
 		id: response.LeaseID, ordered: response.Ordered, retryLimit: orZero(response.RetryLimit), acksMayWait: response.AcksMayWait,
 		receivedAt: time.Now(),
 	}
-	leased.extend(sentAt, w.leaseTime)
+	leased.extend(sentAt, s.leaseTime)
 	lanes := leased.split(response.messages)
-	leased.users, w.leases[leased] = len(lanes), struct{}{}
-	isLate := leased.receivedAt.After(leased.expiresAt)
-	if isLate {
-		w.shrinkPops()
-		w.log.Warn("regent: a pop took longer than its lease, so its jobs are handed back", "lease", w.leaseTime)
-	}
+	leased.users, s.leases[leased] = len(lanes), struct{}{}
+	isLate = leased.receivedAt.After(leased.expiresAt)
 	for _, l := range lanes {
 		switch {
-		case isLate || w.stopping.Err() != nil:
-			w.handBack(l)
-		case len(response.messages) == 1 && l.jobs[0].isSuspect() && !suspects.admit(w, leased):
-			w.nack(l, &failure{status: retry, delay: suspectDelay})
+		case isLate || s.stopping.Err() != nil:
+			s.handBack(l)
+		case len(response.messages) == 1 && l.jobs[0].isSuspect() && !suspects.admit(s, leased):
+			s.nack(l, &failure{status: retry, delay: suspectDelay})
 		default:
-			w.enqueue(l)
+			s.enqueue(l)
 		}
 	}
-	w.dispatch()
-	if w.BatchWait > 0 {
-		time.AfterFunc(w.BatchWait, func() {
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			w.dispatch()
-		})
-	}
+	s.dispatch()
+	return isLate
 }
 
 func (leased *lease) split(messages []*delivery) []*lane {

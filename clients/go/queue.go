@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
-	"strings"
 	"time"
 	"unicode/utf8"
 )
@@ -61,10 +60,7 @@ func (q *Queue[T]) Declare(ctx context.Context, options *QueueOptions) error {
 		return err
 	}
 	for _, warning := range reply.Warnings {
-		// A broker of 0.7.0 warns that it does not know this field.
-		if !strings.HasPrefix(warning, "strict ") {
-			q.client.config.Logger.WarnContext(ctx, "regent: "+warning, "queue", q.name)
-		}
+		q.client.config.Logger.WarnContext(ctx, "regent: "+warning, "queue", q.name)
 	}
 	return nil
 }

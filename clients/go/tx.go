@@ -104,12 +104,7 @@ func AckBatch[T any](ctx context.Context, tx Tx, jobs []*Job[T]) error {
 			return errors.New("regent: only jobs that a worker has passed to one call of a handler can be acknowledged")
 		}
 	}
-	err := c.stage(deliveries)
-	if err == nil {
-		err = ackInTx(ctx, tx, deliveries)
-	}
-	c.recordAck(deliveries, newFailure(err))
-	return err
+	return c.acknowledge(deliveries, func() error { return ackInTx(ctx, tx, deliveries) })
 }
 
 func ackInTx(ctx context.Context, tx Tx, jobs []*delivery) error {

@@ -5,18 +5,11 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"slices"
 	"sync"
 	"time"
 )
 
 const (
-	tick = 250 * time.Millisecond
-	// A worker takes about this much work in advance, and at most maxPrefetch jobs.
-	prefetchTime = 100 * time.Millisecond
-	maxPrefetch  = 1000
-	// Jobs that have waited this long for a slot go back to other workers.
-	maxSlotWait = time.Second
 	// At the shutdown deadline, the interrupted handlers and then the last acks get this long.
 	interruptGrace = time.Second
 	lastAcksGrace  = 3 * time.Second
@@ -25,41 +18,43 @@ const (
 // A worker is one call of Work or WorkBatch. The caller's goroutine pops, one goroutine sends acks, one keeps the leases,
 // and each slot in use has one that calls the handler.
 //
-// Methods need mu to be held, unless their comment says that they take it.
+// The worker's methods are what those goroutines do, and may block. They reach the data that they share only through update.
 type worker struct {
-	WorkOptions
+	*setup
 	client   *Client
-	log      *slog.Logger
 	parse    func(body []byte) (popped, bool)
 	handle   func(context.Context, *call) error
+	alive    context.Context // ends when the worker has drained
+	helpers  sync.WaitGroup
+	popBytes int // belongs to the caller's goroutine
+
+	mu     sync.Mutex
+	shared state
+}
+
+// A setup is the part of a worker that never changes.
+type setup struct {
+	WorkOptions
+	log      *slog.Logger
 	values   context.Context // the caller's context, without its end
 	stopping context.Context // ends when the worker begins to drain
 	stop     context.CancelFunc
-	alive    context.Context // ends when the worker has drained
-	helpers  sync.WaitGroup
-	changed  chan struct{} // wakes the caller's goroutine
-	popBytes int           // belongs to that goroutine
 
-	mu         sync.Mutex
-	err        error // what has stopped the worker
-	freeSlots  int
-	starting   bool // a slot's goroutine has yet to run
-	ready      []*lane
-	readyJobs  int
-	active     map[laneKey]*lane // the ready and the running lanes
-	held       []*lane           // lanes whose key is still active, as after a lost lease
-	leases     map[*lease]struct{}
-	leaseTime  time.Duration // as the latest pop has granted it
-	renewedAt  time.Time
-	truncated  bool          // no further jobs can join the waiting batch
-	unordered  bool          // as of the latest pop
-	meanTime   time.Duration // of recent calls of the handler
-	recentJobs int           // a decaying count of finished jobs
-	backoff    time.Duration // the next pause after a job of a batch has failed alone
+	changed             chan struct{} // wakes the caller's goroutine
+	ackAdded, ackUrgent chan struct{} // wake the goroutine that sends acks
+}
 
-	acks                []ack // those that wait, in order
-	unconfirmed         int   // these include the acks that are being sent
-	ackAdded, ackUrgent chan struct{}
+// update is the only function that takes the mutex. The change must not block.
+func (w *worker) update(change func(*state)) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	change(&w.shared)
+}
+
+// get is update with a result.
+func get[T any](w *worker, change func(*state) T) (result T) {
+	w.update(func(s *state) { result = change(s) })
+	return result
 }
 
 func (c *Client) work(ctx context.Context, queue string, o WorkOptions, parse func([]byte) (popped, bool), handle func(context.Context, *call) error) error {
@@ -75,12 +70,11 @@ func (c *Client) work(ctx context.Context, queue string, o WorkOptions, parse fu
 	c.mu.Unlock()
 	defer c.workers.Done()
 
-	w := &worker{
-		WorkOptions: o, client: c, log: c.config.Logger.With("queue", queue, "group", o.Group), parse: parse, handle: handle,
-		values: context.WithoutCancel(ctx), changed: make(chan struct{}, 1), ackAdded: make(chan struct{}, 1), ackUrgent: make(chan struct{}, 1),
-		freeSlots: o.Concurrency, active: map[laneKey]*lane{}, leases: map[*lease]struct{}{},
-		leaseTime: cmp.Or(o.Lease, 30*time.Second), popBytes: firstPopBytes, meanTime: prefetchTime, backoff: minBatchBackoff,
-	}
+	w := &worker{client: c, parse: parse, handle: handle, popBytes: firstPopBytes, setup: &setup{
+		WorkOptions: o, log: c.config.Logger.With("queue", queue, "group", o.Group), values: context.WithoutCancel(ctx),
+		changed: make(chan struct{}, 1), ackAdded: make(chan struct{}, 1), ackUrgent: make(chan struct{}, 1),
+	}}
+	w.shared = newState(w.setup, w.serve)
 	w.stopping, w.stop = context.WithCancel(ctx)
 	defer w.stop()
 	defer context.AfterFunc(c.working, func() {
@@ -91,7 +85,6 @@ func (c *Client) work(ctx context.Context, queue string, o WorkOptions, parse fu
 	return w.run(queue)
 }
 
-// run takes mu.
 func (w *worker) run(queue string) error {
 	var end context.CancelFunc
 	w.alive, end = context.WithCancel(w.values)
@@ -104,191 +97,49 @@ func (w *worker) run(queue string) error {
 	w.drain((<-stoppedAt).Add(w.ShutdownTimeout))
 	end()
 	w.helpers.Wait()
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.confirm(w.acks) // Slots may be waiting for their probes.
-	for l := range w.leases {
-		w.forget(l)
-	}
-	return w.err
+	return get(w, (*state).close)
 }
 
-// report logs an outage, and stops the worker at any other error. It takes mu.
+// report logs an outage, and stops the worker at any other error.
 func (w *worker) report(err error) {
 	switch {
 	case err == nil || errors.Is(err, context.Canceled):
 	case errors.Is(err, ErrUnavailable):
 		w.log.Warn("regent: a request has failed, so some jobs may run again", "error", err)
 	default:
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		if w.err == nil {
-			w.err = err
-		}
+		w.update(func(s *state) { s.err = cmp.Or(s.err, err) })
 		w.stop()
 	}
 }
 
-// await releases mu until the condition holds or ctx ends, and reports whether the condition holds.
-func (w *worker) await(ctx context.Context, condition func() bool) bool {
-	for !condition() {
+// await reports whether the condition has come to hold before ctx ended. Only the caller's goroutine may use it.
+func (w *worker) await(ctx context.Context, condition func(*state) bool) bool {
+	for !get(w, condition) {
 		if ctx.Err() != nil {
 			return false
 		}
-		w.unlocked(func() {
-			select {
-			case <-w.changed:
-			case <-ctx.Done():
-			}
-		})
+		select {
+		case <-w.changed:
+		case <-ctx.Done():
+		}
 	}
 	return true
 }
 
-func (w *worker) unlocked(f func()) {
-	w.mu.Unlock()
-	defer w.mu.Lock()
-	f()
-}
-
-// drain takes mu. It must follow the last pop, which would otherwise take the jobs that it hands back.
+// drain must follow the last pop, which would otherwise take the jobs that it hands back.
 func (w *worker) drain(deadline time.Time) {
-	until := func(deadline time.Time, condition func() bool) bool {
-		ctx, cancel := context.WithDeadline(w.alive, deadline)
+	within := func(d time.Duration, condition func(*state) bool) bool {
+		ctx, cancel := context.WithTimeout(w.alive, d)
 		defer cancel()
 		return w.await(ctx, condition)
 	}
-	idle := func() bool { return len(w.active) == 0 }
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.evict(func(*lane) bool { return true })
-	if !until(deadline, idle) {
-		for _, l := range w.active {
-			w.interrupt(l, ErrShutdown)
-		}
-		until(time.Now().Add(interruptGrace), idle)
-		for _, l := range w.active {
-			// An open transaction that has acknowledged a job would block the nack, and all acks behind it.
-			if l.call != nil && l.jobs[l.next].staged {
-				w.release(l)
-			} else {
-				w.handBack(l)
-			}
-		}
+	w.update(func(s *state) { s.evict(func(*lane) bool { return true }) })
+	if !within(time.Until(deadline), (*state).hasNoJobs) {
+		w.update((*state).interruptAll)
+		within(interruptGrace, (*state).hasNoJobs)
+		w.update((*state).abandonAll)
 	}
-	if !until(time.Now().Add(max(time.Until(deadline), lastAcksGrace)), func() bool { return w.unconfirmed == 0 }) {
+	if !within(max(time.Until(deadline), lastAcksGrace), (*state).hasNoAcks) {
 		w.log.Warn("regent: stopped before all acks were confirmed, so some jobs may run again")
-	}
-}
-
-// demand returns the size of the next pop, or 0 if it should wait. Slow jobs are taken only for free slots.
-func (w *worker) demand() int {
-	perSlot := min(int(prefetchTime/max(w.meanTime, time.Microsecond)), maxPrefetch)
-	switch {
-	case w.unconfirmed > 3*maxPrefetch:
-		return 0
-	case w.BatchSize == 0 && w.unordered:
-		ahead := min(perSlot*min(w.Concurrency, maxPrefetch), w.recentJobs, maxPrefetch)
-		if w.readyJobs > ahead/2 {
-			return 0
-		}
-		return min(w.freeSlots+ahead-w.readyJobs, maxPrefetch)
-	case w.freeSlots == 0:
-		return 0
-	case w.BatchSize > 0:
-		return max(w.BatchSize-w.readyJobs, 0)
-	case w.readyJobs > 0:
-		return 0
-	}
-	// An ordered pop may come from one partition, and then runs in one slot.
-	return min(max(w.freeSlots, min(perSlot, w.recentJobs)), maxPrefetch)
-}
-
-// enqueue makes a lane ready, unless a handler still has an earlier delivery of its jobs or of its partition.
-func (w *worker) enqueue(l *lane) {
-	if w.active[l.key] != nil {
-		w.held = append(w.held, l)
-		return
-	}
-	w.active[l.key] = l
-	w.readyJobs += len(l.jobs)
-	if w.BatchSize > 0 && l.isRetry() {
-		w.ready = slices.Insert(w.ready, 0, l)
-	} else {
-		w.ready = append(w.ready, l)
-	}
-}
-
-// dispatch fills a free slot, which fills the next one when its goroutine runs.
-// Quick jobs therefore need few goroutines, each of which has to grow its stack.
-func (w *worker) dispatch() {
-	if w.freeSlots == 0 || w.starting {
-		return
-	}
-	if lanes := w.take(); lanes != nil {
-		w.freeSlots, w.starting = w.freeSlots-1, true
-		go w.serve(lanes)
-	}
-}
-
-// take returns the next lane, or the lanes of the next batch. It returns nil if that batch should wait for more jobs.
-func (w *worker) take() []*lane {
-	if len(w.ready) == 0 || w.stopping.Err() != nil {
-		return nil
-	}
-	first := w.ready[0]
-	n, jobs := 1, len(first.jobs)
-	// A job that has failed before runs alone, so that it cannot use up the retries of others.
-	if w.BatchSize > 0 && !first.isRetry() {
-		if time.Since(first.lease.receivedAt) < w.BatchWait && w.readyJobs < w.BatchSize && !w.truncated {
-			return nil
-		}
-		for ; n < len(w.ready) && jobs+len(w.ready[n].jobs) <= w.BatchSize; n++ {
-			jobs += len(w.ready[n].jobs)
-		}
-	}
-	lanes := slices.Clone(w.ready[:n])
-	clear(w.ready[:n])
-	w.ready, w.readyJobs = w.ready[n:], w.readyJobs-jobs
-	if w.demand() > 0 {
-		notify(w.changed)
-	}
-	return lanes
-}
-
-// evict hands back the waiting lanes that match.
-func (w *worker) evict(matches func(*lane) bool) {
-	var evicted []*lane
-	remove := func(l *lane) bool {
-		if !matches(l) {
-			return false
-		}
-		if evicted = append(evicted, l); w.active[l.key] == l {
-			w.readyJobs -= len(l.jobs)
-		}
-		return true
-	}
-	w.held, w.ready = slices.DeleteFunc(w.held, remove), slices.DeleteFunc(w.ready, remove)
-	for _, l := range evicted {
-		w.handBack(l)
-	}
-}
-
-// release ends the worker's responsibility for a lane.
-func (w *worker) release(l *lane) {
-	l.released = true
-	w.unuse(l.lease)
-	if w.active[l.key] != l {
-		return
-	}
-	delete(w.active, l.key)
-	if i := slices.IndexFunc(w.held, func(held *lane) bool { return held.key == l.key }); i >= 0 {
-		next := w.held[i]
-		w.held = slices.Delete(w.held, i, i+1)
-		next.readyAt = time.Now()
-		w.enqueue(next)
-	}
-	if len(w.active) == 0 && w.stopping.Err() != nil {
-		notify(w.changed)
 	}
 }
