@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"net/http"
 	"runtime"
 	"time"
@@ -23,10 +24,13 @@ type ack struct {
 	PartitionID string `json:"partitionId"`
 	LeaseID     string `json:"leaseId"`
 	Offset      int64  `json:"offset"` // names the message exactly, even if its ID repeats or has expired
-	*nack              // nil completes the job
+	// A probe is for a job that the handler's own ack may have completed. The broker does not count its rejection as a late ack.
+	Probe bool `json:"probe,omitzero"`
+	*nack      // nil completes the job
 
 	job     *delivery
 	verdict verdict
+	isLate  bool // the broker has rejected the ack, and nothing else has completed its job
 }
 
 type nack struct {
@@ -36,8 +40,8 @@ type nack struct {
 	DelayMs         *int64 `json:"delayMs,omitzero"`
 	FallbackDelayMs int64  `json:"fallbackDelayMs,omitzero"`
 	Started         *bool  `json:"started,omitzero"`
-	// A probe is for a job that the handler has acknowledged in its own transaction. The broker rejects it if that has committed.
-	Probe bool `json:"probe,omitzero"`
+	KeepOrder       bool   `json:"keepOrder"`
+	RetryLimit      any    `json:"retryLimit,omitzero"`
 
 	failure *failure
 }
@@ -53,15 +57,21 @@ func (v verdict) wasCompleted() bool { return v.Code == "already_completed" }
 func (v verdict) isRejection() bool  { return !v.Success && !v.isRetryable() && !v.wasCompleted() }
 
 func (s *state) newNack(d *delivery, f *failure) *nack {
-	n := &nack{Status: f.status.String(), KeepLease: true, Error: f.text, failure: f}
+	n := &nack{Status: f.status.String(), KeepLease: true, Error: f.text, KeepOrder: true, RetryLimit: s.retryLimitValue(), failure: f}
 	switch {
 	case f == handedBack:
 	case f.status == retry && d.Attempt > d.Failures+1:
 		n.Error, n.DelayMs = "", new(milliseconds(max(f.delay, minRepeatedDelay)))
 	case f.status == retry:
 		n.Error, n.DelayMs = "", new(milliseconds(f.delay))
-	case f.status == failed:
+	case f.status == failed && s.RetryDelays == nil:
 		n.FallbackDelayMs = milliseconds(retryDelay(d.Failures))
+	case f.status == failed:
+		if len(s.RetryDelays) > 0 {
+			n.FallbackDelayMs = milliseconds(s.RetryDelays[min(d.Failures, len(s.RetryDelays)-1)])
+		}
+		// The broker adds jitter only to a fallback.
+		n.DelayMs = new(n.FallbackDelayMs - rand.N(n.FallbackDelayMs/5+1))
 	}
 	// Either value also says that the later jobs of the lane have not run.
 	if d.lane.started <= d.index+1 {
@@ -70,7 +80,7 @@ func (s *state) newNack(d *delivery, f *failure) *nack {
 	return n
 }
 
-// retryDelay applies if the queue has none.
+// retryDelay applies if neither the worker nor the queue has one.
 func retryDelay(failures int) time.Duration {
 	delay := 2 * time.Second
 	for ; failures > 0 && delay < maxDelay; failures-- {
@@ -79,13 +89,18 @@ func retryDelay(failures int) time.Duration {
 	return min(delay, maxDelay)
 }
 
+func newAck(d *delivery) ack {
+	return ack{ID: d.ID, PartitionID: d.PartitionID, LeaseID: d.lane.lease.id, Offset: d.Offset, job: d}
+}
+
 // addAck queues the outcome of a job.
-func (s *state) addAck(d *delivery, n *nack) {
-	l := d.lane.lease
+func (s *state) addAck(d *delivery, n *nack, isProbe bool) {
+	a, l := newAck(d), d.lane.lease
+	a.nack, a.Probe = n, isProbe
 	l.users++
 	s.unconfirmed++
 	d.lane.unconfirmed++
-	s.acks = append(s.acks, ack{ID: d.ID, PartitionID: d.PartitionID, LeaseID: l.id, Offset: d.Offset, nack: n, job: d})
+	s.acks = append(s.acks, a)
 	notify(s.ackAdded)
 	if n != nil || !l.acksMayWait || len(s.acks) >= maxPrefetch {
 		notify(s.ackUrgent)
@@ -140,8 +155,8 @@ func (w *worker) sendAcks() {
 				size += 200 + len(rest[n].ID) + len(orZero(rest[n].nack).Error)
 			}
 			w.report(w.deliver(rest[:n], budget))
-			w.logOutcomes(rest[:n])
 			w.update(func(s *state) { s.confirm(rest[:n]) })
+			w.logOutcomes(rest[:n])
 			rest = rest[n:]
 		}
 		clear(acks)
@@ -159,7 +174,7 @@ func (w *worker) deliver(acks []ack, budget time.Duration) error {
 		err := w.client.do(w.alive, request{
 			method: http.MethodPost, path: "/api/v1/ack/batch", purpose: forWork, budget: budget,
 			value: map[string]any{"consumerGroup": w.Group, "acknowledgments": open},
-			parse: func(body []byte) bool { return parseList(body, &verdicts, len(open)) },
+			parse: func(body []byte) error { return parseList(body, &verdicts, len(open)) },
 		})
 		if err != nil {
 			return err
@@ -187,17 +202,19 @@ func (w *worker) logOutcomes(acks []ack) {
 	rejected, reason := 0, ""
 	for _, a := range acks {
 		n := orZero(a.nack)
-		if a.verdict.isRejection() && !n.Probe {
+		if a.isLate {
 			rejected, reason = rejected+1, cmp.Or(reason, a.verdict.Error)
 		}
-		isMoot := n.Probe && (a.verdict.wasCompleted() || !a.verdict.Success && n.failure == uncommitted)
+		isMoot := a.Probe && (a.verdict.wasCompleted() || !a.verdict.Success && n.failure == uncommitted)
 		if n.failure == nil || n.failure.status == retry || isMoot {
 			continue
 		}
-		// Error trackers collect the level Error, so that is only for jobs that have ended.
+		// Error trackers collect the level Error, so a job gets it only once.
 		level, message := slog.LevelWarn, "regent: a job failed"
 		if n.failure.status == dead || a.job.isLastAttempt() {
 			level, message = slog.LevelError, "regent: a job failed, and is not retried"
+		} else if a.job.retryLimit == Unlimited && a.job.Failures == defaultRetryLimit {
+			level, message = slog.LevelError, "regent: a job keeps failing, and is retried without limit"
 		}
 		w.log.Log(w.values, level, message, append(n.failure.attrs(), "job", a.ID, "partition", a.job.Partition)...)
 	}
@@ -207,13 +224,15 @@ func (w *worker) logOutcomes(acks []ack) {
 }
 
 func (s *state) confirm(acks []ack) {
-	for _, a := range acks {
+	for i, a := range acks {
 		l := a.job.lane
-		switch isProbe := a.nack != nil && a.Probe; {
-		case isProbe && a.verdict.wasCompleted():
-			a.job.own = ackCommitted
-		case !isProbe && a.verdict.isRejection():
-			l.rejected = true
+		switch {
+		case a.nack != nil && a.Probe:
+			if a.verdict.wasCompleted() {
+				a.job.own = ackCommitted
+			}
+		case a.verdict.isRejection() && a.job.index >= l.covered && a.job.own == notAcked:
+			l.rejected, acks[i].isLate = true, true
 		}
 		if l.unconfirmed--; l.unconfirmed == 0 && l.confirmed != nil {
 			close(l.confirmed)

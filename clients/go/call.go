@@ -95,7 +95,7 @@ func (s *state) endCall(c *call, f *failure) sequel {
 	case f == nil:
 		s.backoff = minBatchBackoff
 	// A limit of no retries means that no job may run twice.
-	case s.BatchSize > 0 && f.status != retry && c.jobs[0].lane.lease.retryLimit > 0:
+	case s.BatchSize > 0 && f.status != retry && !slices.ContainsFunc(c.jobs, func(d *delivery) bool { return d.retryLimit == 0 }):
 		return s.endFailedBatch(c, f)
 	}
 	return s.settleCall(c, f)
@@ -125,15 +125,18 @@ func (s *state) endFailedBatch(c *call, f *failure) sequel {
 // settleCall settles each lane, unless it must first ask the broker about the handler's own acks.
 func (s *state) settleCall(c *call, f *failure) (rest sequel) {
 	for l, jobs := range byLane(c.jobs) {
+		if l.released {
+			continue
+		}
 		o := outcome{l, jobs, f, c.interrupted}
-		switch acked := o.ownAcks(); {
-		case l.released:
-		case len(acked) == 0:
+		s.skipCommitted(o)
+		switch unsure := o.unsureAcks(); {
+		case len(unsure) == 0:
 			s.settle(o)
 		case o.endsWithOwnAck():
-			s.releaseUnverified(l, acked)
+			s.releaseUnverified(l, unsure)
 		default:
-			rest.probes = append(rest.probes, s.probe(o))
+			rest.probes = append(rest.probes, s.probe(o, unsure))
 		}
 	}
 	return rest
@@ -167,7 +170,8 @@ func (s *state) advance(l *lane, index int) {
 		return
 	}
 	for ; l.next < min(index, l.end); l.next++ {
-		s.addAck(l.jobs[l.next], nil)
+		// The handler's own ack of a later job can overtake this one, and end the lease.
+		s.addAck(l.jobs[l.next], nil, l.next < len(l.jobs)-1 || l.jobs[l.next].own != notAcked)
 	}
 	if l.next == len(l.jobs) {
 		s.release(l)
@@ -178,7 +182,7 @@ func (s *state) advance(l *lane, index int) {
 
 // nack reports the lane's next job, which also gives back the later ones.
 func (s *state) nack(l *lane, f *failure) {
-	s.addAck(l.jobs[l.next], s.newNack(l.jobs[l.next], f))
+	s.addAck(l.jobs[l.next], s.newNack(l.jobs[l.next], f), false)
 	if f != handedBack && l.next+1 < len(l.jobs) {
 		s.recentJobs /= 2
 	}

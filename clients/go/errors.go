@@ -20,6 +20,10 @@ var (
 	// ErrLeaseLost means that another worker may have the job.
 	// It is the [context.Cause] of an interrupted handler, and matches the error of an ack that came too late.
 	ErrLeaseLost = errors.New("regent: lease lost")
+	// ErrDuplicate matches the error of [Job.AckAndPush] if the ID of one of its messages is already stored.
+	ErrDuplicate = errors.New("regent: duplicate message")
+	// ErrJobsPending ends a worker with [WorkOptions.UntilEmpty] if jobs are left that cannot run at present, such as delayed ones.
+	ErrJobsPending = errors.New("regent: jobs are left that cannot run at present")
 	// ErrShutdown is the [context.Cause] of a handler that has outlasted [WorkOptions.ShutdownTimeout].
 	ErrShutdown = errors.New("regent: shutdown timeout passed")
 )
@@ -55,6 +59,21 @@ type PushError struct {
 }
 
 func (e *PushError) Error() string { return "regent: the push of " + e.ID + " failed: " + e.Reason }
+
+// A TransactionError reports that [Job.AckAndPush] was rolled back. After a lost response, the cause can be that the first attempt committed.
+type TransactionError struct {
+	Reason  string // the broker's code, such as "duplicate" or "ack_rejected"
+	Message string
+}
+
+func (e *TransactionError) Error() string {
+	return "regent: TransactionError: " + e.Reason + ": " + e.Message
+}
+
+// Is matches [ErrDuplicate] and [ErrLeaseLost].
+func (e *TransactionError) Is(target error) bool {
+	return e.Reason == "duplicate" && target == ErrDuplicate || e.Reason == "ack_rejected" && target == ErrLeaseLost
+}
 
 // RetryLater returns an error with which a handler postpones its job, without using up a retry.
 // The delay is clamped to between 0 and 30 days, and to at least 100 ms when it repeats.

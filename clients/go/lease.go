@@ -12,7 +12,6 @@ import (
 type lease struct {
 	id          string
 	ordered     bool
-	retryLimit  int
 	acksMayWait bool
 	receivedAt  time.Time
 	isSuspect   bool
@@ -81,7 +80,9 @@ func (w *worker) renew(r renewal) {
 	var reply renewalReply
 	err := w.client.do(w.alive, request{
 		method: http.MethodPost, path: "/api/v1/lease/" + url.PathEscape(r.leases[0].id) + "/extend", value: fields, purpose: forWork, budget: r.budget,
-		parse: func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Success != nil },
+		parse: func(data []byte) error {
+			return fromBroker(json.Unmarshal(data, &reply) == nil && reply.Success != nil)
+		},
 	})
 	if err != nil {
 		// The request has been retried for as long as the leases allow, so they now expire.

@@ -1,11 +1,16 @@
 package regent
 
 import (
+	"context"
 	"encoding/binary"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"maps"
 	"math/rand/v2"
+	"slices"
+	"strings"
 	"time"
 	"unicode/utf8"
 )
@@ -30,13 +35,14 @@ type Message[T any] struct {
 	Options PushOptions
 }
 
-// An item is a message as the push route accepts it.
-type item[T any] struct {
+// An item is an encoded message.
+type item struct {
 	Queue     string `json:"queue"`
-	Partition string `json:"partition"`
+	Partition string `json:"partition,omitempty"` // a transaction would take "" for a name
 	ID        string `json:"transactionId"`
-	Payload   T      `json:"payload"`
 	itemOptions
+
+	payload []byte // JSON, which must not pass through encoding/json again
 }
 
 // These are also the options of queen.push.
@@ -45,25 +51,85 @@ type itemOptions struct {
 	DelayMs int64             `json:"delayMs,omitzero"`
 }
 
-func newItems[T any](queue string, messages []Message[T]) ([]item[T], error) {
-	items := make([]item[T], len(messages))
-	for i := range messages {
-		o := messages[i].Options
-		// JSON would replace the invalid bytes, and different IDs would become duplicates.
-		if !utf8.ValidString(o.ID) || !utf8.ValidString(o.Partition) {
-			return nil, errors.New("regent: ID and Partition must be valid UTF-8")
-		}
-		if o.ID == "" {
-			o.ID = newID()
-		}
-		headers := maps.Clone(o.Headers)
-		// The broker adds these and refuses them in a push, so a handler could not pass its job's headers on.
-		for _, name := range []string{originalIDHeader, "queen-only-group", "queen-send"} {
-			delete(headers, name)
-		}
-		items[i] = item[T]{queue, o.Partition, o.ID, messages[i].Data, itemOptions{headers, milliseconds(max(o.Delay, 0))}}
+// encode prepares messages for every kind of push.
+func (q *Queue[T]) encode(ctx context.Context, messages []Message[T]) ([]item, error) {
+	if err := checkName(q.name); err != nil {
+		return nil, err
 	}
-	return items, checkName(queue)
+	var common map[string]string
+	if headersOf := q.client.config.MessageHeaders; headersOf != nil {
+		common = headersOf(ctx)
+	}
+	items := make([]item, len(messages))
+	for i := range messages {
+		var err error
+		if items[i], err = q.encodeOne(&messages[i], common); err != nil {
+			return nil, fmt.Errorf("regent: encoding the message: %w", err)
+		}
+	}
+	return items, nil
+}
+
+func (q *Queue[T]) encodeOne(m *Message[T], common map[string]string) (item, error) {
+	o := m.Options
+	// JSON would replace the invalid bytes, and different IDs would become duplicates.
+	if !utf8.ValidString(o.ID) || !utf8.ValidString(o.Partition) {
+		return item{}, errors.New("ID and Partition must be valid UTF-8")
+	}
+	if o.ID == "" {
+		o.ID = newID()
+	}
+	payload, isBytes, err := q.encodePayload(&m.Data)
+	if err != nil {
+		return item{}, err
+	}
+	headers, err := mergeHeaders(common, o.Headers, isBytes)
+	return item{q.name, o.Partition, o.ID, itemOptions{headers, milliseconds(max(o.Delay, 0))}, payload}, err
+}
+
+// mergeHeaders prefers a message's own header to a common one, whatever the case of their names.
+func mergeHeaders(common, own map[string]string, isBytes bool) (map[string]string, error) {
+	if len(common)+len(own) == 0 && !isBytes {
+		return nil, nil
+	}
+	headers := make(map[string]string, len(common)+len(own)+1)
+	maps.Copy(headers, own)
+	for name, value := range common {
+		if _, _, isOwn := findHeader(own, name); !isOwn {
+			headers[name] = value
+		}
+	}
+	// The broker adds these and refuses them in a push, so a handler could not pass its job's headers on.
+	for _, name := range []string{originalIDHeader, "queen-only-group", "queen-send"} {
+		delete(headers, name)
+	}
+	for name, value := range headers {
+		if strings.EqualFold(name, encodingHeader) {
+			return nil, fmt.Errorf("the header %s is reserved; the client sets it for a payload of bytes", encodingHeader)
+		} else if !utf8.ValidString(name) || !utf8.ValidString(value) {
+			return nil, fmt.Errorf("the header %q is not valid UTF-8", name)
+		}
+	}
+	if isBytes {
+		headers[encodingHeader] = base64Encoding
+	}
+	return headers, nil
+}
+
+// findHeader ignores case, as the broker does when it compares names.
+func findHeader(headers map[string]string, wanted string) (name, value string, found bool) {
+	for name, value := range headers {
+		if strings.EqualFold(name, wanted) {
+			return name, value, true
+		}
+	}
+	return "", "", false
+}
+
+// object returns the item as the push route accepts it, with the fields in extra, each of which ends with a comma.
+func (it *item) object(extra string) []byte {
+	fields, _ := json.Marshal(it) // Strings and numbers cannot fail.
+	return slices.Concat([]byte("{"+extra+`"payload":`), it.payload, []byte(","), fields[1:])
 }
 
 // newID returns a UUID of version 7, because the broker deduplicates IDs most cheaply if they contain their creation time.

@@ -1,7 +1,6 @@
 package regent
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -25,8 +24,10 @@ const (
 type line struct {
 	pushes   []*Pending // those that are being sent come first
 	bytes    int
+	crowded  int           // requests in a row
 	expected int           // further pushes at which the wait for company ends
 	gathered chan struct{} // ends that wait
+	flight   *flight       // the request that is under way
 }
 
 // enqueue adds a push to the line of its queue, and waits while that is full.
@@ -59,7 +60,7 @@ func (c *Client) tryEnqueue(queue string, p *Pending) (*Pending, error) {
 	if l.bytes >= c.config.MaxWaitingBytes {
 		return l.pushes[0], nil
 	}
-	p.line, l.pushes, l.bytes = l, append(l.pushes, p), l.bytes+len(p.items)
+	p.line, l.pushes, l.bytes = l, append(l.pushes, p), l.bytes+p.bytes
 	if l.expected--; l.expected == 0 || c.fillsRequest(l) {
 		notify(l.gathered)
 	}
@@ -70,129 +71,118 @@ func (c *Client) fillsRequest(l *line) bool {
 	return l.bytes >= min(maxRequestBytes, c.config.MaxWaitingBytes)
 }
 
-// withdraw keeps a push from being sent, unless it has left.
+// withdraw keeps a push out of all further attempts.
 func (c *Client) withdraw(p *Pending) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if p.line != nil {
-		p.line.bytes -= len(p.items)
-		p.items = nil
+	if l := p.line; l != nil {
+		l.bytes -= p.bytes
+		p.items, p.bytes = nil, 0
+		if l.flight != nil && len(c.config.URLs) > 1 {
+			l.flight.leaveIfAbandoned()
+		}
 	}
 }
 
 // sendLine sends requests until the line is empty.
 func (c *Client) sendLine(queue string, l *line) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for crowded := 0; len(l.pushes) > 0; {
-		began, pushes := time.Now(), l.nextRequest()
-		c.mu.Unlock()
-		outage := c.send(slices.DeleteFunc(slices.Clone(pushes), func(p *Pending) bool { return p.items == nil }))
-		c.mu.Lock()
-		if crowded++; len(l.pushes) < crowd {
-			crowded = 0
+	for pushes := c.nextRequest(queue, l); pushes != nil; pushes = c.nextRequest(queue, l) {
+		began := time.Now()
+		outage := c.send(l, pushes)
+		var gathered <-chan struct{}
+		var unwatched error
+		c.locked(func() { gathered, unwatched = c.endRequest(l, len(pushes), outage) })
+		if unwatched != nil {
+			c.config.Logger.Error("regent: pushes failed", "queue", queue, "error", unwatched)
 		}
-		if outage != nil {
-			// The later pushes fail too, because a repetition of these would otherwise be stored after them.
-			fail(l.pushes[len(pushes):], outage)
-			pushes = l.pushes
-		}
-		// Callers that push again as soon as they have their result end the wait, so only a stream of independent pushes is delayed.
-		l.expected, l.gathered = len(pushes), make(chan struct{}, 1)
-		unwatched := slices.ContainsFunc(pushes, func(p *Pending) bool { return p.async && p.err != nil })
-		err := l.finish(len(pushes))
-		if c.flushing {
-			c.flushErr = cmp.Or(c.flushErr, err)
-		}
-		gathers := crowded >= crowdedRequests && !c.fillsRequest(l) && !c.flushing
-		c.mu.Unlock()
-		if unwatched {
-			c.config.Logger.Error("regent: pushes failed", "queue", queue, "error", err)
-		}
-		if gathers {
+		if gathered != nil {
 			select {
-			case <-l.gathered:
+			case <-gathered:
 			case <-time.After(max(pushPeriod-time.Since(began), minGather)):
 			}
 		}
-		c.mu.Lock()
 	}
-	delete(c.lines, queue)
 }
 
-// nextRequest returns the first pushes, and at least one. They can then no longer be withdrawn.
-func (l *line) nextRequest() []*Pending {
-	size := 0
-	for i, p := range l.pushes {
-		if size += len(p.items); i > 0 && size > maxRequestBytes {
-			return l.pushes[:i]
-		}
-		p.line = nil
+// nextRequest returns the first pushes, and at least one. It removes an empty line instead.
+func (c *Client) nextRequest(queue string, l *line) []*Pending {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(l.pushes) == 0 {
+		delete(c.lines, queue)
+		return nil
 	}
-	return l.pushes
+	n, size := 1, l.pushes[0].bytes
+	for ; n < len(l.pushes) && size+l.pushes[n].bytes <= maxRequestBytes; n++ {
+		size += l.pushes[n].bytes
+	}
+	return slices.Clone(l.pushes[:n])
 }
 
-// finish removes the first n pushes and wakes their callers. It returns the first error.
-func (l *line) finish(n int) (first error) {
+// endRequest removes the first n pushes and wakes their callers. It returns a channel if the next request should wait for company,
+// and the error of an asynchronous push.
+func (c *Client) endRequest(l *line, n int, outage error) (gathered <-chan struct{}, unwatched error) {
+	if l.crowded++; len(l.pushes) < crowd {
+		l.crowded = 0
+	}
+	if outage != nil {
+		// The later pushes fail too, because a repetition of these would otherwise be stored after them.
+		fail(l.pushes[n:], outage)
+		n = len(l.pushes)
+	}
 	for _, p := range l.pushes[:n] {
-		first = cmp.Or(first, p.err)
-		l.bytes -= len(p.items)
+		if p.err != nil && (p.async || c.flushing) {
+			c.losses.count.Add(1)
+			c.losses.latest, unwatched = p.err, p.err
+			p.unseenIn.Store(c.losses)
+		}
+		l.bytes -= p.bytes
 		p.items, p.line = nil, nil
 		close(p.done)
 	}
-	l.pushes = slices.Delete(l.pushes, 0, n)
-	return first
+	l.pushes, l.flight = slices.Delete(l.pushes, 0, n), nil
+	// Callers that push again as soon as they have their result end the wait, so only a stream of independent pushes is delayed.
+	l.expected, l.gathered = n, make(chan struct{}, 1)
+	if l.crowded >= crowdedRequests && !c.fillsRequest(l) && !c.flushing {
+		gathered = l.gathered
+	}
+	return gathered, unwatched
 }
 
 // send records the outcome of each push. It returns an error only in an outage.
-func (c *Client) send(pushes []*Pending) error {
-	if len(pushes) == 0 {
-		return nil
-	}
-	size, count := 16, 0
-	for _, p := range pushes {
-		size, count = size+len(p.items)+1, count+len(p.results)
-	}
-	body := append(make([]byte, 0, size), `{"items":[`...)
-	for _, p := range pushes {
-		body = append(append(body, p.items...), ',')
-	}
-	body = append(body[:len(body)-1], "]}"...)
-	replies := make([]pushReply, 0, count)
-	parse := func(body []byte) bool { return parseList(body, &replies, count) }
-	err := c.do(c.sending, request{method: http.MethodPost, path: "/api/v1/push", body: body, purpose: forPush, parse: parse})
+func (c *Client) send(l *line, pushes []*Pending) error {
+	err := c.fly(l, pushes)
 	switch status := statusOf(err); {
 	case err == nil:
-		for _, p := range pushes {
-			p.record(replies)
-			replies = replies[len(p.results):]
-		}
 		return nil
 	case c.sending.Err() != nil:
 		err = fmt.Errorf("%w: %w before the push was confirmed", ErrUnavailable, ErrClosed)
 	case len(pushes) > 1 && (status == http.StatusBadRequest || status == http.StatusRequestEntityTooLarge):
 		// Nothing was stored. Halving finds the pushes that have caused the refusal, so that only those fail.
 		half := len(pushes) / 2
-		if outage := c.send(pushes[:half]); outage != nil {
-			fail(pushes[half:], outage)
+		if outage := c.send(l, pushes[:half]); outage != nil {
+			c.locked(func() { fail(pushes[half:], outage) })
 			return outage
 		}
-		return c.send(pushes[half:])
+		return c.send(l, pushes[half:])
 	}
-	if fail(pushes, err); errors.Is(err, ErrUnavailable) {
+	if c.locked(func() { fail(pushes, err) }); errors.Is(err, ErrUnavailable) {
 		return err
 	}
 	return nil
 }
 
-// parseList reports whether body is an array of n results.
-func parseList[T any](body []byte, results *[]T, n int) bool {
+// parseList expects an array of n results.
+func parseList[T any](body []byte, results *[]T, n int) error {
 	clear((*results)[:cap(*results)]) // Unmarshal would keep the fields of an earlier attempt.
-	return json.Unmarshal(body, results) == nil && len(*results) == n
+	return fromBroker(json.Unmarshal(body, results) == nil && len(*results) == n)
 }
 
+// fail spares the pushes that an earlier attempt has stored. It needs the client's mutex.
 func fail(pushes []*Pending, err error) {
 	for _, p := range pushes {
-		p.err = err
+		if p.isOpen() {
+			p.err = err
+		}
 	}
 }

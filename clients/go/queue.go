@@ -10,10 +10,14 @@ import (
 	"unicode/utf8"
 )
 
-// A Queue pushes and works on messages whose payload is a T in JSON.
+// A Queue pushes and works on messages whose payload is a T. A []byte travels as bytes, and any other T as JSON or by a [Codec].
+//
+// A push refuses what JSON would change: a string that is not UTF-8, a struct without exported fields, and white space around a
+// [json.RawMessage]. In an interface, a number arrives as a float64, or as a [json.Number] if that would change an integer.
 type Queue[T any] struct {
 	client *Client
 	name   string
+	codec  *Codec[T]
 }
 
 // NewQueue names a queue. The broker creates it at its first use.
@@ -33,9 +37,9 @@ func checkName(queue string) error {
 type QueueOptions struct {
 	// Ordered is true for a new queue, which then runs the jobs of a partition one at a time. Pass new(false) for independent jobs.
 	Ordered *bool
-	// RetryLimit is how often a failed job runs again. A new queue has 3.
+	// RetryLimit is how often a failed job runs again, unless its worker has a limit. See [WorkOptions.RetryLimit] for the default.
 	RetryLimit *int
-	// RetryDelay replaces the workers' own delays before a retry.
+	// RetryDelay is the wait before a retry, unless the job's worker has RetryDelays.
 	RetryDelay time.Duration
 	// DedupWindow is how long a repeated ID counts as a duplicate. A new queue has one hour.
 	DedupWindow time.Duration
@@ -50,12 +54,15 @@ type QueueOptions struct {
 
 // Declare creates the queue, or changes the given options. It is safe to call at every start.
 func (q *Queue[T]) Declare(ctx context.Context, options *QueueOptions) error {
+	if q.client.recorder != nil {
+		return nil
+	}
 	body := map[string]any{"queue": q.name, "mode": "merge", "labelsFromName": true, "strict": true, "options": orZero(options).byName()}
 	var reply struct {
 		Configured bool
 		Warnings   []string
 	}
-	parse := func(data []byte) bool { return json.Unmarshal(data, &reply) == nil && reply.Configured }
+	parse := func(data []byte) error { return fromBroker(json.Unmarshal(data, &reply) == nil && reply.Configured) }
 	if err := q.client.do(ctx, request{method: http.MethodPost, path: "/api/v1/configure", value: body, parse: parse}); err != nil {
 		return err
 	}

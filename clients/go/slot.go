@@ -1,8 +1,11 @@
 package regent
 
 import (
+	"bytes"
 	"fmt"
 	"math/rand/v2"
+	"reflect"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"time"
@@ -61,6 +64,11 @@ func runHandler(handler func() error) (f *failure) {
 		}
 	}()
 	return newFailure(handler())
+}
+
+// isInHandler reads the stack, because Close has no context that could tell.
+func isInHandler() bool {
+	return bytes.Contains(debug.Stack(), []byte(runtime.FuncForPC(reflect.ValueOf(runHandler).Pointer()).Name()+"("))
 }
 
 func (s *state) enterSlot() {

@@ -62,6 +62,7 @@ type lane struct {
 	call     *call    // the call of the handler that has some of the jobs
 	rejected bool     // the broker has refused an ack, although the lease may continue for other lanes
 	released bool
+	covered  int // an ack of the handler has also completed the jobs before this one, unless it rolled back
 
 	unconfirmed int           // acks
 	confirmed   chan struct{} // see whenConfirmed
@@ -78,6 +79,7 @@ func (l *lane) isLost(now time.Time) bool { return l.rejected || now.After(l.lea
 
 func (s *state) hasNoJobs() bool { return len(s.active) == 0 }
 func (s *state) hasNoAcks() bool { return s.unconfirmed == 0 }
+func (s *state) isIdle() bool    { return s.hasNoJobs() && s.hasNoAcks() }
 
 // demand returns the size of the next pop, or 0 if it should wait. Slow jobs are taken only for free slots.
 func (s *state) demand() int {

@@ -7,11 +7,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -24,10 +27,11 @@ const (
 
 var (
 	errSilence = errors.New("no response in time")
+	errForeign = errors.New("not a broker's response")
 	buffers    = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 )
 
-// Each purpose fails over by itself. A broker without its database fails other requests but spools pushes,
+// Each purpose fails over by itself. A broker without its database fails other requests but may spool pushes,
 // and those keep their order only within one spool.
 type purpose int
 
@@ -40,14 +44,28 @@ const (
 type request struct {
 	method, path string
 	query        func() string // called for each attempt
-	body         []byte
-	value        any // is encoded as the body
+	body         func() []byte // called for each attempt
+	value        any           // is encoded as the body
 	purpose      purpose
 	unrepeatable bool
 	budget       time.Duration // how long to retry; by default Config.Timeout
 	timeout      time.Duration // of one attempt; by default half of the budget
-	// parse reports whether a successful response is the broker's. It must not keep the body.
-	parse func(body []byte) bool
+	// isOutdated keeps the body from being sent, if it has changed while a connection was being made.
+	isOutdated func() bool
+	// onHeader sees the request's header after the transport has added to it.
+	onHeader func(http.Header)
+	// onData sees each piece of a successful response, which then also restarts the attempt's timeout.
+	onData func(piece []byte)
+	// parse reads a successful response, and must not keep the body. It returns errForeign, a transientError or nil.
+	parse func(body []byte) error
+}
+
+// fromBroker is the result of a request's parse.
+func fromBroker(isValid bool) error {
+	if isValid {
+		return nil
+	}
+	return errForeign
 }
 
 // A transientError is worth another attempt.
@@ -55,34 +73,47 @@ type transientError struct {
 	error
 	retryAfter time.Duration
 	noEffect   bool // the request has changed nothing
+	sameBroker bool // another broker would do no better
 }
 
 // do sends a request, with retries and failover.
-func (c *Client) do(ctx context.Context, r request) (err error) {
+func (c *Client) do(ctx context.Context, r request) error {
 	if r.value != nil {
-		if r.body, err = json.Marshal(r.value); err != nil {
+		body, err := encodeJSON(&r.value)
+		if err != nil {
 			return fmt.Errorf("regent: encoding the request: %w", err)
 		}
+		r.body = func() []byte { return body }
 	}
 	r.budget = cmp.Or(r.budget, c.config.Timeout)
 	r.timeout = cmp.Or(r.timeout, r.budget/2)
 	began, current := time.Now(), &c.current[r.purpose]
-	var loggedAt time.Time
+	var loggedAt, refusedSince time.Time
 	for backoff := minBackoff; !c.closed.Load(); backoff = min(2*backoff, maxBackoff) {
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
 		index := current.Load()
 		err := c.attempt(ctx, c.config.URLs[index], r, min(r.timeout, max(r.budget-time.Since(began), minBackoff)))
-		transient, ok := err.(*transientError)
-		switch {
-		case err == nil:
+		if err == nil {
+			c.hasSucceeded.Store(true)
 			return nil
-		case ctx.Err() != nil:
-			return ctx.Err()
-		case !ok:
-			return fmt.Errorf("regent: %w", err)
 		}
-		// With a full queue or an exhausted quota, another broker would do no better.
-		if statusOf(transient.error) != http.StatusTooManyRequests {
+		// Only consecutive refusals count, because a token can expire again during a long outage.
+		if !c.awaitsToken(r, err) {
+			refusedSince = time.Time{}
+		} else if refusedSince = cmp.Or(refusedSince, time.Now()); time.Since(refusedSince) < c.config.Timeout {
+			err = &transientError{error: err, noEffect: true, sameBroker: true}
+		}
+		transient, isTransient := err.(*transientError)
+		// A deadline counts as the broker's failure, or callers with short ones would never leave a silent broker.
+		if isTransient && !transient.sameBroker && (ctx.Err() == nil || errors.Is(context.Cause(ctx), context.DeadlineExceeded)) {
 			current.CompareAndSwap(index, (index+1)%int32(len(c.config.URLs)))
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		} else if !isTransient {
+			return fmt.Errorf("regent: %w", err)
 		}
 		left := r.budget - time.Since(began)
 		delay := transient.retryAfter + backoff/2 + rand.N(backoff/2)
@@ -104,21 +135,31 @@ func (c *Client) do(ctx context.Context, r request) (err error) {
 	return ErrClosed
 }
 
+// awaitsToken reports whether a worker's request was refused for a token that may soon be replaced.
+func (c *Client) awaitsToken(r request, err error) bool {
+	mayChange := c.config.TokenFunc != nil || c.config.wrapsTransport()
+	return r.purpose == forWork && mayChange && c.hasSucceeded.Load() && statusOf(err) == http.StatusUnauthorized
+}
+
 func (c *Client) attempt(ctx context.Context, broker string, r request, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errSilence)
-	defer cancel()
-	target := broker + r.path
-	if r.query != nil {
-		target += r.query()
-	}
-	req, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(r.body))
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var conn atomic.Pointer[net.Conn]
+	silence := time.AfterFunc(timeout, func() {
+		cancel(errSilence)
+		// The connection may be dead, and a transport with HTTP/2 would go on using it.
+		if silent := conn.Load(); silent != nil {
+			(*silent).Close()
+		}
+	})
+	defer silence.Stop()
+	req, err := c.newRequest(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(got httptrace.GotConnInfo) {
+		if conn.Store(&got.Conn); !got.Reused && r.isOutdated != nil && r.isOutdated() {
+			got.Conn.Close()
+		}
+	}}), broker, r)
 	if err != nil {
-		return cmp.Or(errors.Unwrap(err), err) // The outer error has the URL with its password.
-	}
-	req.Header, req.Host = c.config.Header.Clone(), cmp.Or(c.config.Header.Get("Host"), req.Host)
-	if len(r.body) > 4*maxRequestBytes {
-		// A server that refuses a body for its size also closes the connection, which would look like an outage.
-		req.Header.Set("Expect", "100-continue")
+		return err
 	}
 	name := r.method + " " + req.URL.Scheme + "://" + req.URL.Host + req.URL.Path
 	response, err := c.http.Do(req)
@@ -127,45 +168,94 @@ func (c *Client) attempt(ctx context.Context, broker string, r request, timeout 
 		return &transientError{error: fmt.Errorf("%s: %w", name, cmp.Or(context.Cause(ctx), errors.Unwrap(err))), noEffect: ok && op.Op == "dial"}
 	}
 	defer response.Body.Close()
+	if r.onHeader != nil && response.Request != nil {
+		r.onHeader(response.Request.Header)
+	}
 	body := buffers.Get().(*bytes.Buffer)
 	defer buffers.Put(body)
 	body.Reset()
-	if _, err := body.ReadFrom(response.Body); err != nil {
-		return &transientError{error: fmt.Errorf("%s: %w", name, err)}
+	var source io.Reader = response.Body
+	if r.onData != nil && response.StatusCode < 300 {
+		source = &watchedReader{source, func(piece []byte) { silence.Reset(timeout); r.onData(piece) }}
 	}
-	if response.StatusCode < 300 && r.parse(body.Bytes()) {
-		return nil
+	if _, err := body.ReadFrom(source); err != nil {
+		return &transientError{error: fmt.Errorf("%s: %w", name, cmp.Or(context.Cause(ctx), err))}
+	}
+	if silence.Stop(); response.StatusCode < 300 {
+		if err := r.parse(body.Bytes()); err != errForeign {
+			return err
+		}
 	}
 	return refusal(name, r.purpose, response, body.Bytes())
+}
+
+func (c *Client) newRequest(ctx context.Context, broker string, r request) (*http.Request, error) {
+	// The token comes first, because the query and the body must be as recent as possible.
+	header, err := c.config.header(ctx)
+	if err != nil {
+		return nil, err
+	}
+	target, body := broker+r.path, []byte(nil)
+	if r.query != nil {
+		target += r.query()
+	}
+	if r.body != nil {
+		body = r.body()
+	}
+	req, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(body))
+	if err != nil {
+		return nil, cmp.Or(errors.Unwrap(err), err) // The outer error has the URL with its password.
+	}
+	req.Header, req.Host = header, cmp.Or(header.Get("Host"), req.Host)
+	if len(body) > 4*maxRequestBytes {
+		// A server that refuses a body for its size also closes the connection, which would look like an outage.
+		req.Header.Set("Expect", "100-continue")
+	}
+	return req, nil
+}
+
+type watchedReader struct {
+	io.Reader
+	onData func([]byte)
+}
+
+func (r *watchedReader) Read(buffer []byte) (int, error) {
+	n, err := r.Reader.Read(buffer)
+	if n > 0 {
+		r.onData(buffer[:n])
+	}
+	return n, err
 }
 
 // refusal tells the broker's responses from those of a proxy, and lasting errors from transient ones.
 func refusal(name string, p purpose, response *http.Response, body []byte) error {
 	var reply struct{ Error, Code string }
 	status := response.StatusCode
-	fromBroker := json.Unmarshal(body, &reply) == nil && reply.Error != ""
+	isBrokers := json.Unmarshal(body, &reply) == nil && reply.Error != ""
 	if status == http.StatusNotFound {
-		fromBroker = reply.Code == "no_such_route"
+		isBrokers = reply.Code == "no_such_route"
 	}
 	err := &StatusError{name, status, reply.Code, cmp.Or(reply.Error, string(body[:min(len(body), 1000)]))}
 	switch {
 	case status < 300:
-		err.Message = "not a broker's response: " + err.Message
+		err.Message = errForeign.Error() + ": " + err.Message
 	case status >= 500, status == http.StatusRequestTimeout, status == http.StatusTooManyRequests:
 	case status == http.StatusUnauthorized, status == http.StatusRequestEntityTooLarge:
 		return err
-	case p == forPush && status == http.StatusNotFound && !fromBroker:
+	case p == forPush && status == http.StatusNotFound && !isBrokers:
 	// After a tenant's move, 421 lasts until the router has caught up.
-	case p == forWork && (!fromBroker || status == http.StatusMisdirectedRequest):
+	case p == forWork && (!isBrokers || status == http.StatusMisdirectedRequest):
 	default:
 		return err
 	}
 	seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))
-	if p == forWork && !fromBroker {
+	if p == forWork && !isBrokers {
 		// A proxy's maintenance page may announce hours, and be gone much sooner.
 		seconds = min(seconds, 5)
 	}
-	return &transientError{err, time.Duration(min(max(seconds, 0), 60)) * time.Second, status == http.StatusTooManyRequests}
+	// A full queue or an exhausted quota is the same on every broker.
+	isLimit := status == http.StatusTooManyRequests
+	return &transientError{error: err, retryAfter: time.Duration(min(max(seconds, 0), 60)) * time.Second, noEffect: isLimit, sameBroker: isLimit}
 }
 
 // statusOf returns the HTTP status in an error, or 0.

@@ -3,11 +3,9 @@ package regent
 import (
 	"context"
 	"database/sql"
-	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"regexp"
 	"strconv"
 	"strings"
 )
@@ -20,14 +18,37 @@ const (
 	ackBatchSQL = `SELECT queen.ack_offsets(string_to_array($1::text, ','), string_to_array($2::text, ','), string_to_array($3::text, ',')::bigint[])`
 )
 
+var errNotDelivered = errors.New("regent: only jobs that a worker or regenttest has passed to one call of a handler can be acknowledged")
+
 // A Tx is the application's open transaction on the broker's database. Create it with [SQL] or [Pgx].
-// Those accept no pool or plain connection, on which a statement would commit by itself.
+// Those allow no pool or plain connection, on which a statement would commit by itself.
 type Tx struct {
 	exec func(ctx context.Context, query string, args ...any) error
 }
 
-// SQL adapts a transaction of database/sql.
-func SQL(tx *sql.Tx) Tx { return adapt(tx.ExecContext) }
+func (tx Tx) run(ctx context.Context, query string, args ...any) error {
+	if tx.exec == nil {
+		return errors.New("the Tx is empty; create it with regent.SQL or regent.Pgx")
+	}
+	return tx.exec(ctx, query, args...)
+}
+
+// SQLTx is the part of [sql.Tx] that [SQL] needs.
+type SQLTx interface {
+	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
+}
+
+// SQL adapts a transaction of database/sql or of a library on top of it, such as ent's Tx or GORM's tx.Statement.ConnPool.
+// If the value has no method Commit, and so is no transaction, every call with the result fails.
+func SQL(tx SQLTx) Tx {
+	// GORM has one static type for its pool and its transactions, so the compiler cannot check this.
+	if _, ok := tx.(interface{ Commit() error }); !ok {
+		return Tx{func(context.Context, string, ...any) error {
+			return fmt.Errorf("%T is no transaction, because it has no method Commit", tx)
+		}}
+	}
+	return adapt(tx.ExecContext)
+}
 
 // PgxTx is the part of pgx.Tx that [Pgx] needs.
 type PgxTx[CommandTag any] interface {
@@ -52,32 +73,33 @@ func (q *Queue[T]) PushTx(ctx context.Context, tx Tx, data T, options *PushOptio
 
 // PushManyTx is like [Queue.PushTx] for several messages, with one statement.
 func (q *Queue[T]) PushManyTx(ctx context.Context, tx Tx, messages []Message[T]) error {
-	items, err := newItems(q.name, messages)
+	items, err := q.encode(ctx, messages)
 	if err != nil || len(items) == 0 {
+		return err
+	}
+	if q.client.recorder != nil {
+		q.client.recorder.add(items)
+	} else if err := q.client.pushInTx(ctx, tx, items); err != nil {
+		return fmt.Errorf("regent: push in a transaction: %w", err)
+	}
+	return nil
+}
+
+func (c *Client) pushInTx(ctx context.Context, tx Tx, items []item) error {
+	tenant, err := c.describeTenant(ctx)
+	if err != nil {
 		return err
 	}
 	rows := make([][]any, len(items))
 	for i, it := range items {
-		// With a pointer, encoding/json also finds a MarshalJSON that has a pointer receiver.
-		payload, err := json.Marshal(&it.Payload)
-		if err != nil {
-			return fmt.Errorf("regent: encoding the message: %w", err)
-		}
 		// As a string, the payload keeps its bytes, and may hold the \u0000 that jsonb refuses.
-		rows[i] = []any{it.Queue, it.Partition, string(payload), it.ID, it.itemOptions}
+		rows[i] = []any{it.Queue, it.Partition, string(it.payload), it.ID, it.itemOptions}
 	}
-	array, err := json.Marshal(rows)
-	if err != nil {
-		return fmt.Errorf("regent: encoding the message: %w", err)
+	array, _ := json.Marshal(rows) // Strings and numbers cannot fail.
+	if tenant == "" {
+		return tx.run(ctx, pushSQL, string(array))
 	}
-	query, args := pushSQL, []any{string(array)}
-	if q.client.tenant != "" {
-		query, args = query+tenantSQL, append(args, q.client.tenant)
-	}
-	if err := tx.exec(ctx, query, args...); err != nil {
-		return fmt.Errorf("regent: push in a transaction: %w", err)
-	}
-	return nil
+	return tx.run(ctx, pushSQL+tenantSQL, string(array), tenant)
 }
 
 // Ack completes the job when tx commits. Call it last in the transaction, and commit before the handler returns.
@@ -98,13 +120,22 @@ func AckBatch[T any](ctx context.Context, tx Tx, jobs []*Job[T]) error {
 	if len(jobs) == 0 {
 		return nil
 	}
+	if jobs[0].test != nil {
+		for _, job := range jobs {
+			if job.test == nil {
+				return errNotDelivered
+			}
+			job.test.Acked = true
+		}
+		return nil
+	}
 	c, deliveries := jobs[0].call, make([]*delivery, len(jobs))
 	for i, job := range jobs {
 		if deliveries[i] = job.delivery; c == nil || job.call != c {
-			return errors.New("regent: only jobs that a worker has passed to one call of a handler can be acknowledged")
+			return errNotDelivered
 		}
 	}
-	return c.acknowledge(deliveries, func() error { return ackInTx(ctx, tx, deliveries) })
+	return c.acknowledge(deliveries, func() (ownAck, error) { return ackSent, ackInTx(ctx, tx, deliveries) })
 }
 
 func ackInTx(ctx context.Context, tx Tx, jobs []*delivery) error {
@@ -117,7 +148,7 @@ func ackInTx(ctx context.Context, tx Tx, jobs []*delivery) error {
 	if len(jobs) == 1 {
 		query = ackSQL
 	}
-	err := tx.exec(ctx, query, strings.Join(leases, ","), strings.Join(partitions, ","), strings.Join(offsets, ","))
+	err := tx.run(ctx, query, strings.Join(leases, ","), strings.Join(partitions, ","), strings.Join(offsets, ","))
 	if refused, ok := errors.AsType[sqlError](err); ok && refused.SQLState() == "QL001" {
 		return fmt.Errorf("%w: %w", ErrLeaseLost, err)
 	} else if err != nil {
@@ -130,37 +161,4 @@ func ackInTx(ctx context.Context, tx Tx, jobs []*delivery) error {
 type sqlError interface {
 	error
 	SQLState() string
-}
-
-// describeTenant returns the argument of queen.require_tenant, or "" if the client names no tenant.
-func describeTenant(config Config) string {
-	var claims map[string]any
-	if parts := strings.Split(config.Token, "."); len(parts) == 3 {
-		// A gateway may use tokens of another format, which then name no tenant.
-		payload, _ := base64.RawURLEncoding.DecodeString(strings.TrimRight(parts[1], "="))
-		_ = json.Unmarshal(payload, &claims)
-	}
-	named := struct {
-		Tenant string            `json:"tenant,omitempty"`
-		Claims map[string]string `json:"claims"`
-	}{config.Header.Get("X-Queen-Tenant"), map[string]string{}}
-	collectUUIDs(named.Claims, "", claims)
-	if named.Tenant == "" && len(named.Claims) == 0 {
-		return ""
-	}
-	description, _ := json.Marshal(named) // Strings cannot fail.
-	return string(description)
-}
-
-var uuidPattern = regexp.MustCompile(`^[[:xdigit:]]{8}(-[[:xdigit:]]{4}){3}-[[:xdigit:]]{12}$`)
-
-// Only the broker's settings say which claim is the tenant. Claims that cannot be one stay out of the database's log.
-func collectUUIDs(found map[string]string, prefix string, claims map[string]any) {
-	for name, value := range claims {
-		if inner, ok := value.(map[string]any); ok {
-			collectUUIDs(found, prefix+name+".", inner)
-		} else if text, ok := value.(string); ok && uuidPattern.MatchString(text) {
-			found[prefix+name] = text
-		}
-	}
 }

@@ -21,12 +21,10 @@ const (
 // The worker's methods are what those goroutines do, and may block. They reach the data that they share only through update.
 type worker struct {
 	*setup
-	client   *Client
-	parse    func(body []byte) (popped, bool)
-	handle   func(context.Context, *call) error
-	alive    context.Context // ends when the worker has drained
-	helpers  sync.WaitGroup
-	popBytes int // belongs to the caller's goroutine
+	client  *Client
+	handle  func(context.Context, *call) error
+	alive   context.Context // ends when the worker has drained
+	helpers sync.WaitGroup
 
 	mu     sync.Mutex
 	shared state
@@ -57,32 +55,34 @@ func get[T any](w *worker, change func(*state) T) (result T) {
 	return result
 }
 
-func (c *Client) work(ctx context.Context, queue string, o WorkOptions, parse func([]byte) (popped, bool), handle func(context.Context, *call) error) error {
+func (c *Client) work(ctx context.Context, queue string, o WorkOptions, handle func(context.Context, *call) error) error {
 	if err := cmp.Or(checkName(queue), o.complete()); err != nil {
 		return err
 	}
-	c.mu.Lock()
-	if c.working.Err() != nil {
-		c.mu.Unlock()
-		return ErrClosed
-	}
-	c.workers.Add(1)
-	c.mu.Unlock()
-	defer c.workers.Done()
-
-	w := &worker{client: c, parse: parse, handle: handle, popBytes: firstPopBytes, setup: &setup{
+	w := &worker{client: c, handle: handle, setup: &setup{
 		WorkOptions: o, log: c.config.Logger.With("queue", queue, "group", o.Group), values: context.WithoutCancel(ctx),
 		changed: make(chan struct{}, 1), ackAdded: make(chan struct{}, 1), ackUrgent: make(chan struct{}, 1),
 	}}
 	w.shared = newState(w.setup, w.serve)
 	w.stopping, w.stop = context.WithCancel(ctx)
 	defer w.stop()
-	defer context.AfterFunc(c.working, func() {
-		if ctx.Err() == nil {
-			w.report(ErrClosed)
-		}
-	})()
+	if !c.addWorker(w) {
+		return ErrClosed
+	}
+	defer c.workers.Done()
+	defer c.locked(func() { delete(c.running, w) })
 	return w.run(queue)
+}
+
+// addWorker reports false once Close has begun.
+func (c *Client) addWorker(w *worker) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.closing {
+		c.running[w] = struct{}{}
+		c.workers.Add(1)
+	}
+	return !c.closing
 }
 
 func (w *worker) run(queue string) error {
@@ -93,7 +93,7 @@ func (w *worker) run(queue string) error {
 	stoppedAt := make(chan time.Time, 1)
 	context.AfterFunc(w.stopping, func() { stoppedAt <- time.Now() })
 
-	w.report(w.poll(queue))
+	w.end(w.poll(queue))
 	w.drain((<-stoppedAt).Add(w.ShutdownTimeout))
 	end()
 	w.helpers.Wait()
@@ -107,9 +107,14 @@ func (w *worker) report(err error) {
 	case errors.Is(err, ErrUnavailable):
 		w.log.Warn("regent: a request has failed, so some jobs may run again", "error", err)
 	default:
-		w.update(func(s *state) { s.err = cmp.Or(s.err, err) })
-		w.stop()
+		w.end(err)
 	}
+}
+
+// end makes the worker drain. Work returns the first error.
+func (w *worker) end(err error) {
+	w.update(func(s *state) { s.err = cmp.Or(s.err, err) })
+	w.stop()
 }
 
 // await reports whether the condition has come to hold before ctx ended. Only the caller's goroutine may use it.
@@ -126,20 +131,21 @@ func (w *worker) await(ctx context.Context, condition func(*state) bool) bool {
 	return true
 }
 
+func (w *worker) awaitFor(ctx context.Context, d time.Duration, condition func(*state) bool) bool {
+	ctx, cancel := context.WithTimeout(ctx, d)
+	defer cancel()
+	return w.await(ctx, condition)
+}
+
 // drain must follow the last pop, which would otherwise take the jobs that it hands back.
 func (w *worker) drain(deadline time.Time) {
-	within := func(d time.Duration, condition func(*state) bool) bool {
-		ctx, cancel := context.WithTimeout(w.alive, d)
-		defer cancel()
-		return w.await(ctx, condition)
-	}
 	w.update(func(s *state) { s.evict(func(*lane) bool { return true }) })
-	if !within(time.Until(deadline), (*state).hasNoJobs) {
+	if !w.awaitFor(w.alive, time.Until(deadline), (*state).hasNoJobs) {
 		w.update((*state).interruptAll)
-		within(interruptGrace, (*state).hasNoJobs)
+		w.awaitFor(w.alive, interruptGrace, (*state).hasNoJobs)
 		w.update((*state).abandonAll)
 	}
-	if !within(max(time.Until(deadline), lastAcksGrace), (*state).hasNoAcks) {
+	if !w.awaitFor(w.alive, max(time.Until(deadline), lastAcksGrace), (*state).hasNoAcks) {
 		w.log.Warn("regent: stopped before all acks were confirmed, so some jobs may run again")
 	}
 }

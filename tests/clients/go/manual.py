@@ -57,16 +57,17 @@ def outside_program(page: str, from_git: bool) -> Path:
 
 
 def guide_program() -> Path:
-    """The guide's blocks are one file. The README's other blocks are compiled with pgx 4."""
+    """The guide's blocks are one file. The README's other blocks are compiled with pgx 4, and their test is run."""
     folder = go_client.workspace() / "src/manual"
     fragments = "\n".join(blocks(README, "go")[1:])
     for name, text in (("telemetry", "\n".join(blocks(GUIDE, "go"))), ("fragments", f"{FRAGMENTS_SETUP}\n{fragments}")):
         (folder / name).mkdir(parents=True, exist_ok=True)
-        (folder / name / "main.go").write_text(text)
+        (folder / name / ("main_test.go" if name == "fragments" else "main.go")).write_text(text)
     (folder / "go.mod").write_text(re.sub("module .*", "module manual", (packages.ROOT / "clients/go/go.mod").read_text()))
     go_client.use_current_defaults(folder / "telemetry", "main")
     go_client.check_format(folder / "telemetry")
     go_client.go_with_drivers("vet", "./...", package="manual")
+    go_client.go_with_drivers("test", package="manual/fragments")
     go_client.go_with_drivers("build", "-o", "program", package="manual/telemetry")
     return folder / "telemetry/program"
 
@@ -75,8 +76,10 @@ FRAGMENTS_SETUP = """package fragments
 
 import (
     "context"
+    "testing"
     "github.com/jackc/pgx/v4"
     "regent.example/regent"
+    "regent.example/regent/regenttest"
 )
 
 type Mail struct{ To string }

@@ -50,7 +50,7 @@ func ledgerPush(ctx context.Context) error {
 func ledgerWork(ctx context.Context) error {
 	queue := regent.NewQueue[entry](client, order.Queue)
 	options := &regent.WorkOptions{
-		Group: order.Group, Concurrency: order.Concurrency, Lease: seconds(order.Lease), BatchSize: order.Size,
+		Group: order.Group, Start: regent.StartAll, Concurrency: order.Concurrency, Lease: seconds(order.Lease), BatchSize: order.Size,
 	}
 	if order.Size > 0 {
 		return queue.WorkBatch(ctx, book, options)
