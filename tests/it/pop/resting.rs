@@ -112,6 +112,9 @@ async fn a_client_that_sent_more_and_left_takes_nothing() {
     stream.write_all(b"\r\n").await.unwrap();
     stream.shutdown().await.unwrap();
     parked(&broker, 0).await;
+
+    broker.push_ids("q", "p", ["kept"]).await;
+    assert_eq!(broker.pop(&Pop::queue("q").wait_ms(30_000)).await.ids(), ["kept"]);
 }
 
 /// Answers that the client has not read yet are not lost when its next pop would rest.
