@@ -1,6 +1,6 @@
 # The everyday commands. The scripts in .ci do the work, and also run on their own.
 
-.PHONY: help run cells test lint fmt migration docs site check check-long bench sql release optimized package
+.PHONY: help run cells test lint fmt docs site check check-long bench sql release optimized package
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -20,10 +20,6 @@ lint: ## Check formatting, and run clippy, ruff and mypy
 
 fmt: ## Format the Rust code
 	cargo fmt
-
-migration: ## Write the changed SQL functions of src/store into the newest unreleased migration
-	@.ci/setup
-	@.ci/migration
 
 docs: ## Regenerate docs/reference/configuration.md, docs/reference/cli.md and docs/reference/schema.sql
 	@.ci/setup

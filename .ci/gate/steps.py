@@ -57,11 +57,10 @@ STEPS = [
         python3 -B -m unittest discover -b -s load-tests
         load-tests/bench --check""", "git", niceness=0),
     check("site", "The manual's website, with its links and anchors", "packaging/site/build", "git", niceness=0),
-    check("functions", "The migrated SQL functions match their source files", ".ci/migration --check", PSQL, niceness=0),
     check("scrape-intervals", "Alerts and panels at several scrape intervals", "tests/scrape-intervals", "prometheus"),
     # Nothing runs beside the tests, because their harness starts fewer of them while other processes want a core.
     Step("tests", "The Rust tests", "make test ARGS=--no-fail-fast", needs=("packages", "build"), packages=("make", "haproxy"),
-         after=("rust-client", "other-clients", "lint", "scripts", "site", "functions", "scrape-intervals")),
+         after=("rust-client", "other-clients", "lint", "scripts", "site", "scrape-intervals")),
     # Clippy locks the build folder, so it starts after the tests. It uses the CPU time that the suites leave while they wait.
     Step("clippy", "Clippy", ".ci/lint --only-clippy", needs=("compiler",), after=("build", "tests"), niceness=19),
     with_node(suite("clients", "The TypeScript, Python and Go clients. It needs a current Go, or micromamba",

@@ -60,6 +60,11 @@ pub enum StoreError {
 #[error("the database restarted, failed over or was restored during this request")]
 pub(super) struct Outdated;
 
+/// Whether PostgreSQL returned this SQLSTATE.
+pub(super) fn has_code(error: &sqlx::Error, sqlstate: &str) -> bool {
+    error.as_database_error().and_then(|db| db.code()).is_some_and(|code| code == sqlstate)
+}
+
 impl StoreError {
     /// Whether the job's ids are no longer valid. Nothing was executed, and a retry must start again from names.
     pub fn is_outdated(&self) -> bool {

@@ -7,7 +7,7 @@
 //! `cursors`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
 //! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `survey`, `pool_sizes`. The statements of push,
 //! pop and ack are in the `sql` folders of `messages` and `cursors`. The `functions` folders hold the source of the
-//! database's functions, which `make migration` copies into a migration (`CONTRIBUTING.md`).
+//! database's functions and triggers, which the broker applies when it starts (`CONTRIBUTING.md`).
 //!
 //! # Lock order
 //!

@@ -135,10 +135,9 @@ pub struct Details {
     /// For [`Notification::Beat`], the partitions in which retention has deleted unfinished messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expired: Vec<i64>,
-    /// For [`Notification::GroupsChanged`], the groups whose subscriptions may have changed. An empty list is sent too,
-    /// because release 0.7.0 takes a missing one for all groups.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subscribers: Option<Vec<Subscriber>>,
+    /// For [`Notification::GroupsChanged`], the groups whose subscriptions may have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subscribers: Vec<Subscriber>,
     /// For [`Notification::Landed`] and [`Notification::Returned`], the brokers that should try the partitions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assigned: Vec<Assignment>,

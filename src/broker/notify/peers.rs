@@ -149,7 +149,7 @@ impl Peers {
     /// the `namespace` and `task` subscriptions of `subscriber`. `ids` is empty if only those changed.
     pub fn groups_changed(&self, ids: &[GroupId], subscriber: Option<Subscriber>) {
         for ids in ids.chunks(GROUPS_PER_MESSAGE).chain(ids.is_empty().then_some(ids)) {
-            let details = Details { subscribers: Some(Vec::from_iter(subscriber)), ..Details::default() };
+            let details = Details { subscribers: Vec::from_iter(subscriber), ..Details::default() };
             self.inner.outbox.enqueue_with(Notification::GroupsChanged(ids.iter().map(|id| id.0).collect()), details);
         }
     }
@@ -459,7 +459,7 @@ impl Peers {
             Notification::GroupsChanged(ids) => {
                 let ids: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
                 let groups = &self.inner.memory.groups;
-                details.subscribers.into_iter().flatten().for_each(|of| groups.forget_subscriptions_of(of));
+                details.subscribers.into_iter().for_each(|of| groups.forget_subscriptions_of(of));
                 self.inner.memory.forget_groups(&ids);
             }
             Notification::CursorMoved(_, group, partition) => {

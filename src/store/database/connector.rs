@@ -19,6 +19,7 @@ use crate::store::database::connection_string::{Address, Host, Login, Parameters
 pub use crate::store::database::connection_string::{SettingError, Source};
 use crate::store::database::session;
 use crate::store::database::tls::{Encryption, TlsError, TlsPolicy, TlsSettings};
+use crate::store::error::has_code;
 
 /// The maximum length of the list of failed hosts and addresses.
 const FAILURES_MAX: usize = 64;
@@ -392,7 +393,7 @@ fn is_rejection(error: &Error) -> bool {
 
 /// Whether no rule in `pg_hba.conf` allows the connection. The rules can differ for connections with and without TLS.
 fn lacks_hba_entry(error: &Error) -> bool {
-    error.as_database_error().and_then(|error| error.code()).is_some_and(|code| code == "28000")
+    has_code(error, "28000")
 }
 
 /// The text of an error without the prefix that sqlx adds, and without the line number in PostgreSQL's source code.

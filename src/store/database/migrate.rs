@@ -1,6 +1,7 @@
-//! Applies the embedded, forward-only migrations at boot. An advisory lock of `sqlx` serialises brokers that boot
-//! concurrently, and `sqlx` refuses a schema that is newer than this binary.
+//! Applies the embedded, forward-only migrations at boot, and then the functions. An advisory lock of `sqlx` serialises
+//! brokers that boot concurrently, and `sqlx` refuses a schema that is newer than this binary.
 
+mod functions;
 mod lock_attempts;
 mod older_brokers;
 mod requirements;
@@ -19,7 +20,8 @@ use crate::store::Store;
 use crate::store::check::DatabaseCheck;
 use crate::store::database::connector::{Connector, reason};
 use crate::store::database::pool::Pool;
-use crate::store::error::{StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed, has_code};
+use functions::FunctionsError;
 use lock_attempts::{LockAttempts, lock_holders};
 
 // The embedded migrations. The usual name `sqlx::migrate!` needs a Cargo feature that slows down the build.
@@ -57,6 +59,11 @@ const LOCKED_MAX: Duration = Duration::from_secs(60);
 /// How often the broker checks that the server is still working on a migration.
 const WATCH_EVERY: Duration = Duration::from_secs(10);
 
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+const RUN_MIGRATE: &str = "run `regent migrate` of this version with the role that owns the schema";
+
 #[derive(Debug, Error)]
 pub enum SchemaError {
     /// Another broker is migrating the database, or a session holds a lock that a migration needs.
@@ -64,7 +71,7 @@ pub enum SchemaError {
     Locked(#[source] sqlx::Error),
     /// Holds the names and versions of the brokers. Nothing was changed, and the broker keeps retrying.
     #[error(
-        "this version cannot run beside brokers older than 0.7.0; stop {}, or upgrade to 0.7.0 first. \
+        "this version cannot run beside brokers older than 0.8.0; stop {}, or upgrade to 0.8.0 first. \
          A broker that was killed counts as running for ten more seconds",
         .0.join(", ")
     )]
@@ -100,12 +107,16 @@ pub enum SchemaError {
     /// The schema is newer than this binary, an applied migration was modified, or a migration failed.
     #[error("schema apply failed: {0}")]
     Apply(#[source] MigrateError),
+    #[error("schema apply failed: {0}")]
+    Functions(#[source] FunctionsError),
+    /// The schema is out of date, and the broker's role lacks a privilege to change it.
+    #[error("this role may not update the schema ({0}): {RUN_MIGRATE}")]
+    Restricted(#[source] sqlx::Error),
     /// Automatic migration is off, and the migration with this version has not been applied.
-    #[error(
-        "the schema lacks migration {0} of this version, and REGENT_APPLY_SCHEMA is off: start this version once \
-         with REGENT_APPLY_SCHEMA=1 and a role that may create tables"
-    )]
+    #[error("the schema lacks migration {0} of this version, and REGENT_APPLY_SCHEMA is off: {RUN_MIGRATE}")]
     Behind(i64),
+    #[error("the database's functions are not those of this version, and REGENT_APPLY_SCHEMA is off: {RUN_MIGRATE}")]
+    OtherFunctions,
     /// Automatic migration is off, and the database has an unknown, modified or failed migration.
     #[error("the schema is not the one of this version, and REGENT_APPLY_SCHEMA is off: {0}")]
     Differs(#[source] MigrateError),
@@ -179,7 +190,17 @@ async fn attempt(pool: &Pool, lock_timeout: Duration) -> Result<(), SchemaError>
         // Afterwards it refuses the newer schema. Closing the connection releases the lock.
         connection.lock().await.map_err(classify_migration_error)?;
         refuse_older_brokers(&mut connection).await?;
-        migrate(&mut connection, &database, history, lock_timeout).await.map_err(classify_migration_error)
+        let is_migrated = history == History::InQueenSchema
+            && compare(&applied(&mut connection).await.map_err(classify_execution_error)?, embedded()).is_ok();
+        let limit = AssertSqlSafe(format!("SET lock_timeout = {}", lock_timeout.as_millis()));
+        connection.execute(limit).await.map_err(classify_execution_error)?;
+        if !is_migrated {
+            migrate(&mut connection, &database, history).await.map_err(classify_migration_error)?;
+        }
+        if !functions::are_current(&mut connection, schema_version()).await.map_err(classify_execution_error)? {
+            functions::apply(&mut connection, &database, schema_version()).await.map_err(classify_functions_error)?;
+        }
+        Ok(())
     };
     while_backend_is_active(pool, process, migrated).await??;
     database.warn();
@@ -187,8 +208,7 @@ async fn attempt(pool: &Pool, lock_timeout: Duration) -> Result<(), SchemaError>
 }
 
 async fn refuse_older_brokers(connection: &mut PgConnection) -> Result<(), SchemaError> {
-    let running = older_brokers::running(connection).await;
-    let running = running.map_err(|error| classify_migration_error(MigrateError::Execute(error)))?;
+    let running = older_brokers::running(connection).await.map_err(classify_execution_error)?;
     if running.is_empty() { Ok(()) } else { Err(SchemaError::OlderBrokers(running)) }
 }
 
@@ -210,12 +230,28 @@ async fn while_backend_is_active<T>(
 
 fn classify_migration_error(error: MigrateError) -> SchemaError {
     match error {
-        MigrateError::Execute(error) | MigrateError::ExecuteMigration(error, _) if is_transient(&error) => {
-            let is_lock_timeout =
-                error.as_database_error().and_then(|db| db.code()).is_some_and(|code| code == "55P03");
-            if is_lock_timeout { SchemaError::Locked(error) } else { SchemaError::Unavailable(error) }
+        MigrateError::Execute(error) | MigrateError::ExecuteMigration(error, _) if has_known_cause(&error) => {
+            classify_execution_error(error)
         }
         other => SchemaError::Apply(other),
+    }
+}
+
+fn classify_functions_error(error: FunctionsError) -> SchemaError {
+    if has_known_cause(&error.source) { classify_execution_error(error.source) } else { SchemaError::Functions(error) }
+}
+
+/// Whether the cause lies with the server or the role, so that it does not matter which statement failed.
+fn has_known_cause(error: &sqlx::Error) -> bool {
+    is_transient(error) || has_code(error, INSUFFICIENT_PRIVILEGE)
+}
+
+fn classify_execution_error(error: sqlx::Error) -> SchemaError {
+    match error {
+        _ if has_code(&error, LOCK_NOT_AVAILABLE) => SchemaError::Locked(error),
+        _ if has_code(&error, INSUFFICIENT_PRIVILEGE) => SchemaError::Restricted(error),
+        _ if is_transient(&error) => SchemaError::Unavailable(error),
+        _ => SchemaError::Apply(MigrateError::Execute(error)),
     }
 }
 
@@ -224,15 +260,10 @@ async fn migrate(
     connection: &mut PgConnection,
     database: &DatabaseCheck,
     history: History,
-    lock_timeout: Duration,
 ) -> Result<(), MigrateError> {
-    if history == History::InQueenSchema && compare(&applied(&mut *connection).await?, embedded()).is_ok() {
-        return Ok(());
-    }
     if history == History::InSqlxTable {
         sqlx::query(MOVE_HISTORY).execute(&mut *connection).await?;
     }
-    connection.execute(AssertSqlSafe(format!("SET lock_timeout = {}", lock_timeout.as_millis()))).await?;
     let mut migrator = Migrator::with_migrations(MIGRATIONS.iter().map(|one| adapted(one, database)).collect());
     if !database.has_schema {
         migrator.create_schema("queen");
@@ -246,11 +277,7 @@ async fn migrate(
 /// Adapts a migration to this database's privileges and encoding. The result keeps the checksum of the original file,
 /// which other versions of the broker compare.
 fn adapted(migration: &Migration, database: &DatabaseCheck) -> Migration {
-    let mut sql = migration.sql.as_str().replace(CREATE_SCHEMA, "");
-    if !database.is_utf8() {
-        // Non-ASCII characters occur only in the comments and error hints of the migrations.
-        sql = sql.replace(|character: char| !character.is_ascii(), "?");
-    }
+    let sql = database.encodable(migration.sql.as_str()).replace(CREATE_SCHEMA, "");
     Migration { sql: AssertSqlSafe(sql).into_sql_str(), ..migration.clone() }
 }
 
@@ -283,7 +310,13 @@ pub async fn verify(pool: &Pool) -> Result<(), SchemaError> {
         History::InQueenSchema => applied(pool).await.map_err(classify_error)?,
     };
     compare(&applied, embedded())?;
-    while_backend_is_active(pool, process, refuse_older_brokers(&mut connection)).await??;
+    let checked = async {
+        if !functions::are_current(&mut connection, schema_version()).await.map_err(classify_execution_error)? {
+            return Err(SchemaError::OtherFunctions);
+        }
+        refuse_older_brokers(&mut connection).await
+    };
+    while_backend_is_active(pool, process, checked).await??;
     database.warn();
     Ok(())
 }

@@ -8,7 +8,7 @@ const CARRIED: &str = "consumer_groups:14 dead_letters:17 group_replays:10 kv:9 
     log_partitions:10 log_segments:7 log_txns:6 queue_subscriptions:9 queues:47 deliveries:14 send_keys:6 staged_messages:9 \
     staged_timers:13 stream_queries:9 stream_shards:9 stream_state:9 tenant_limits:6 timers:23";
 /// The tables that exports leave out, because they are derived, hold history, or belong to the database.
-const LEFT_OUT: &str = "group_uses older_seeks problems unread_expiries queue_intake queue_usage scan_marks censuses group_stats \
+const LEFT_OUT: &str = "group_uses problems unread_expiries queue_intake queue_usage scan_marks censuses group_stats \
     audit_trail broker_minutes broker_words brokers clock clock_corrections clock_marks consumer_reports deleted_names deleted_queues empty_partitions \
     group_allowances group_minutes import_parts import_staged imports key_locks lag_minutes lease_acks leases letter_jobs lifetime log_age_lists \
     loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \

@@ -51,9 +51,8 @@ fn details_are_optional_fields_beside_an_unchanged_notification() {
     let mut json = serde_json::json!({ "from": Uuid::nil(), "number": 1, "word": { "GroupsChanged": [7] } });
     let mut envelope = Envelope::read(&json.to_string()).unwrap();
     assert_eq!(envelope.details, Details::default());
-    envelope.details = Details { leases: vec![Some(3)], subscribers: Some(Vec::new()), ..Details::default() };
+    envelope.details = Details { leases: vec![Some(3)], ..Details::default() };
     json["leases"] = serde_json::json!([3]);
-    json["subscribers"] = serde_json::json!([]);
     assert_eq!(serde_json::to_value(&envelope).unwrap(), json);
 }
 
@@ -75,8 +74,9 @@ fn every_notification_round_trips_and_fits_the_payload() {
         Notification::SwitchesRead(Uuid::max(), u64::MAX),
     ] {
         let leases = if matches!(word, Notification::Released(..)) { LEASES_PER_MESSAGE } else { 0 };
-        let subscribers =
-            matches!(word, Notification::GroupsChanged(_)).then(|| vec![Subscriber::of(TenantId::DEFAULT, "g")]);
+        let subscribers = Vec::from_iter(
+            matches!(word, Notification::GroupsChanged(_)).then(|| Subscriber::of(TenantId::DEFAULT, "g")),
+        );
         let (offered, waiting) = (vec![largest_assignment(); HINTS_ATTACHED_MAX], vec![DemandReport(1, 1, None)]);
         let details =
             Details { leases: vec![Some(u32::MAX); leases], subscribers, offered, waiting, ..Details::default() };

@@ -51,6 +51,7 @@ END $$;
 GRANT EXECUTE ON FUNCTION queen.lock_cursor_keys TO PUBLIC;
 
 -- Trigger: rejects duplicate partitions and cursors from statements that have not locked their keys. An operator's INSERT is an example.
+-- Migration 156 creates the triggers, because a table gets one only when it loses its unique indexes.
 CREATE OR REPLACE FUNCTION queen.reject_duplicate_keys() RETURNS trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
 SET enable_indexscan = on SET enable_tidscan = on SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$

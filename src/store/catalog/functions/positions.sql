@@ -59,33 +59,4 @@ BEGIN
     END LOOP;
     RETURN skipped;
 END $$;
-GRANT EXECUTE ON FUNCTION queen.last_skipped(bigint, bigint, bigint, timestamptz, pg_snapshot, bigint) TO PUBLIC;
-
--- Only release 0.7.0 calls this form, which has no `origin`.
-CREATE OR REPLACE FUNCTION queen.last_skipped(partition bigint, log_start bigint, last_offset bigint, since timestamptz, seen pg_snapshot)
-RETURNS bigint LANGUAGE plpgsql STABLE AS $$
-DECLARE
-    skipped bigint := log_start - 1;
-    ahead   bigint := last_offset + 1;
-    look_at bigint := last_offset;
-    segment record;
-BEGIN
-    WHILE skipped + 1 < ahead LOOP
-        SELECT s.base_offset AS first, s.base_offset + s.message_count - 1 AS last, s.created_at < since
-            AND (seen IS NULL OR s.created_at < since - interval '1 minute' OR pg_visible_in_snapshot(s.writer, seen)) AS is_skipped
-        INTO segment FROM queen.log_segments s
-        WHERE s.partition_id = partition AND s.base_offset <= look_at ORDER BY s.base_offset DESC LIMIT 1;
-        IF NOT FOUND THEN
-            RETURN skipped;
-        ELSIF NOT segment.is_skipped THEN
-            ahead := segment.first;
-        ELSIF look_at = last_offset THEN
-            RETURN segment.last;
-        ELSE
-            skipped := greatest(segment.last, look_at);
-        END IF;
-        look_at := skipped + (ahead - skipped) / 2;
-    END LOOP;
-    RETURN skipped;
-END $$;
-GRANT EXECUTE ON FUNCTION queen.last_skipped(bigint, bigint, bigint, timestamptz, pg_snapshot) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.last_skipped TO PUBLIC;

@@ -19,3 +19,4 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.record_queue_deletion FROM PUBLIC;
+CREATE TRIGGER record_deletion AFTER DELETE ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.record_queue_deletion();

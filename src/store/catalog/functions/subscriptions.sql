@@ -18,6 +18,8 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.register_waiting_groups FROM PUBLIC;
+CREATE TRIGGER queues_awaited AFTER INSERT OR UPDATE OF namespace, task ON queen.queues FOR EACH ROW
+EXECUTE FUNCTION queen.register_waiting_groups();
 
 -- Trigger: registers on a new or relabelled queue the groups that have popped its labels in the last ten minutes. A new queue has no
 -- messages from before the subscription, so the group starts a minute before the queue's creation. Groups that the queue already has are
@@ -40,6 +42,12 @@ BEGIN
     RETURN NULL;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.register_label_groups TO PUBLIC;
+CREATE TRIGGER queues_labelled_changed AFTER UPDATE ON queen.queues FOR EACH ROW
+WHEN (old.namespace IS DISTINCT FROM new.namespace OR old.task IS DISTINCT FROM new.task)
+EXECUTE FUNCTION queen.register_label_groups();
+CREATE TRIGGER queues_labelled_new AFTER INSERT ON queen.queues FOR EACH ROW
+WHEN (new.namespace <> ''::text OR new.task <> ''::text)
+EXECUTE FUNCTION queen.register_label_groups();
 
 -- Returns the snapshot of a group's earliest subscription that covers a new queue.
 CREATE OR REPLACE FUNCTION queen.subscription_snapshot(owner uuid, queue_key text, namespace_key text, task_key text, group_key text)

@@ -36,6 +36,7 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION queen.note_clock_correction FROM PUBLIC;
+CREATE TRIGGER note_correction BEFORE UPDATE ON queen.clock FOR EACH ROW EXECUTE FUNCTION queen.note_clock_correction();
 
 -- Returns the corrections, including one that may have happened between the last reading and the time `at`, because retention can run before
 -- the next reading. A row from a restored dump has another xmin, and applies to all transactions. The planner inlines this function.

@@ -2,8 +2,8 @@
 
 use sqlx::PgConnection;
 
-/// The schema version of the previous release, 0.7.0. Raise it after each release.
-const PREVIOUS_SCHEMA: i64 = 155;
+/// The schema version of the previous release, 0.8.0. Raise it after each release.
+const PREVIOUS_SCHEMA: i64 = 165;
 
 /// Old schemas lack the columns `version` and `schema_version`, so the row is read as JSON. A running broker overwrites
 /// its heartbeat every second, so one far in the future was left by a broker that died before the clock was set back.

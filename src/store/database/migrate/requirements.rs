@@ -26,6 +26,11 @@ impl DatabaseCheck {
         }
     }
 
+    /// `sql` in a form that the database's encoding can hold. Only comments and error hints have other characters than ASCII.
+    pub(super) fn encodable(&self, sql: &str) -> String {
+        sql.replace(|character: char| !self.is_utf8() && !character.is_ascii(), "?")
+    }
+
     /// Logs each requirement that the database does not meet.
     pub(super) fn warn(&self) {
         if self.version < VERSION_MIN {

@@ -115,10 +115,6 @@ BEGIN
     dead_letters := 0;
     released := '{}';
 
-    -- An older broker leaves the last error behind when it moves a cursor.
-    UPDATE queen.log_consumers SET last_error = NULL WHERE ctid = ANY (ARRAY (
-        SELECT ctid FROM queen.log_consumers WHERE partition_id = p.id AND queen.error_offset(last_error) <= least(committed, last)
-        FOR NO KEY UPDATE SKIP LOCKED));
     -- A locked cursor is left for a later step, because an application that calls queen.ack can hold it for long.
     FOR c IN SELECT ctid, * FROM queen.log_consumers WHERE partition_id = p.id AND committed < last LOOP
         PERFORM FROM queen.log_consumers WHERE ctid = c.ctid FOR NO KEY UPDATE SKIP LOCKED;

@@ -56,3 +56,4 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.drop_removed_letter FROM PUBLIC;
+CREATE TRIGGER drop_removed AFTER INSERT ON queen.dead_letters FOR EACH ROW EXECUTE FUNCTION queen.drop_removed_letter();

@@ -6,3 +6,5 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.delete_scan_mark FROM PUBLIC;
+CREATE TRIGGER delete_scan_mark AFTER DELETE OR UPDATE OF id ON queen.consumer_groups FOR EACH ROW
+EXECUTE FUNCTION queen.delete_scan_mark();

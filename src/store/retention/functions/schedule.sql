@@ -20,3 +20,13 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.note_queue_windows FROM PUBLIC;
+CREATE TRIGGER queues_windows_changed AFTER UPDATE ON queen.queues FOR EACH ROW
+WHEN (old.retention_enabled IS DISTINCT FROM new.retention_enabled
+    OR old.retention_seconds IS DISTINCT FROM new.retention_seconds
+    OR old.completed_retention_seconds IS DISTINCT FROM new.completed_retention_seconds
+    OR old.max_wait_time_seconds IS DISTINCT FROM new.max_wait_time_seconds
+    OR old.dedup_window_seconds IS DISTINCT FROM new.dedup_window_seconds
+    OR old.retention_sink_hold IS DISTINCT FROM new.retention_sink_hold
+    OR old.retention_sink_hold_max_seconds IS DISTINCT FROM new.retention_sink_hold_max_seconds)
+EXECUTE FUNCTION queen.note_queue_windows();
+CREATE TRIGGER queues_windows_new AFTER INSERT ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.note_queue_windows();

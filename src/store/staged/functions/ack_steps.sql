@@ -220,3 +220,5 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.purge_settled_partitions FROM PUBLIC;
+CREATE TRIGGER leases_purged AFTER DELETE ON queen.leases REFERENCING OLD TABLE AS purged FOR EACH STATEMENT
+EXECUTE FUNCTION queen.purge_settled_partitions();

@@ -52,15 +52,6 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.check_reserved_header FROM PUBLIC;
 
--- Only release 0.7.0 calls this function.
-CREATE OR REPLACE FUNCTION queen.broker_without_waiting_jobs() RETURNS text
-LANGUAGE plpgsql STABLE AS $$
-BEGIN
-    -- An application's snapshot can be as old as its transaction.
-    RETURN (SELECT min(name) FROM queen.brokers WHERE NOT knows_waiting_jobs AND last_seen > transaction_timestamp() - interval '10 seconds');
-END $$;
-GRANT EXECUTE ON FUNCTION queen.broker_without_waiting_jobs TO PUBLIC;
-
 -- Reads delayMs or deliverAt as milliseconds after `called_at`. Returns NULL if neither is given, and 0 for a time in the past.
 CREATE OR REPLACE FUNCTION queen.checked_delay(delay jsonb, deliver_at jsonb, called_at timestamptz) RETURNS numeric
 LANGUAGE plpgsql AS $$

@@ -56,3 +56,6 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.renew_acked_lease FROM PUBLIC;
+CREATE CONSTRAINT TRIGGER renew_lease AFTER INSERT ON queen.staged_acks DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+WHEN (queen.is_paced_lease(new.worker_id))
+EXECUTE FUNCTION queen.renew_acked_lease();

@@ -10,3 +10,4 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.delete_stream_queries FROM PUBLIC;
+CREATE TRIGGER delete_stream_queries AFTER DELETE ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.delete_stream_queries();

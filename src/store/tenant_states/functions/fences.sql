@@ -65,6 +65,33 @@ BEGIN
     RETURN CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
 END $$;
 REVOKE ALL ON FUNCTION queen.fence_row FROM PUBLIC;
+CREATE TRIGGER fence BEFORE DELETE ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.kv_quota FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.label_subscriptions FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.letter_jobs FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.move_tasks FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.queue_subscriptions FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.stream_queries FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.tenant_limits FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.traces FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR UPDATE ON queen.dead_letters FOR EACH ROW
+WHEN (new.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant'::text, true))
+EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR UPDATE ON queen.kv FOR EACH ROW
+WHEN (new.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant'::text, true))
+EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR UPDATE ON queen.timers FOR EACH ROW
+WHEN (new.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant'::text, true))
+EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.dead_letters FOR EACH ROW
+WHEN (old.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant'::text, true))
+EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.kv FOR EACH ROW
+WHEN (old.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant'::text, true))
+EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.timers FOR EACH ROW
+WHEN (old.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant'::text, true))
+EXECUTE FUNCTION queen.fence_row();
 
 -- Trigger: rejects the writes of a fenced tenant to queues, and sets the column fenced.
 CREATE OR REPLACE FUNCTION queen.fence_queue() RETURNS trigger
@@ -74,6 +101,10 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION queen.fence_queue FROM PUBLIC;
+CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.queues FOR EACH ROW
+WHEN (old.fenced = new.fenced)
+EXECUTE FUNCTION queen.fence_queue();
+CREATE TRIGGER fence_new BEFORE INSERT ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.fence_queue();
 
 -- Trigger: rejects the writes of a fenced tenant to consumer_groups, and sets the column fenced.
 CREATE OR REPLACE FUNCTION queen.fence_group() RETURNS trigger
@@ -89,6 +120,10 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION queen.fence_group FROM PUBLIC;
+CREATE TRIGGER fence BEFORE INSERT OR DELETE ON queen.consumer_groups FOR EACH ROW EXECUTE FUNCTION queen.fence_group();
+CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW
+WHEN (old.fenced = new.fenced)
+EXECUTE FUNCTION queen.fence_group();
 
 -- Trigger: rejects the writes of a fenced tenant to stream state. Every change of stream state also writes its shard. The state of a
 -- deleted query is no longer the tenant's data.
@@ -104,6 +139,7 @@ BEGIN
     RETURN shard;
 END $$;
 REVOKE ALL ON FUNCTION queen.fence_shard FROM PUBLIC;
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.stream_shards FOR EACH ROW EXECUTE FUNCTION queen.fence_shard();
 
 -- Trigger: stores the current transaction id in last_fence.
 CREATE OR REPLACE FUNCTION queen.note_fence() RETURNS trigger
@@ -115,6 +151,9 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION queen.note_fence FROM PUBLIC;
+CREATE TRIGGER note_fence BEFORE INSERT ON queen.tenant_states FOR EACH ROW
+WHEN (new.peer IS NOT NULL)
+EXECUTE FUNCTION queen.note_fence();
 
 -- Trigger: rejects calls of the SQL interface during a move, and takes a lock by which a move finds open transactions. The advisory lock
 -- never waits. It is taken before the state is read, because it shows which open transactions have written for the tenant (../barrier.rs).
@@ -155,3 +194,6 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.admit_application FROM PUBLIC;
+CREATE TRIGGER admit BEFORE INSERT ON queen.staged_acks FOR EACH STATEMENT EXECUTE FUNCTION queen.admit_application();
+CREATE TRIGGER admit BEFORE INSERT ON queen.staged_messages FOR EACH STATEMENT EXECUTE FUNCTION queen.admit_application();
+CREATE TRIGGER admit BEFORE INSERT ON queen.staged_timers FOR EACH STATEMENT EXECUTE FUNCTION queen.admit_application();

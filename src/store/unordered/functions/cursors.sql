@@ -61,6 +61,9 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.note_staged_due FROM PUBLIC;
+CREATE TRIGGER note_due AFTER DELETE ON queen.staged_acks FOR EACH ROW
+WHEN (old.not_before IS NOT NULL AND queen.is_unordered_lease(old.worker_id::text))
+EXECUTE FUNCTION queen.note_staged_due();
 
 -- Trigger: when a broker reads a nack from SQL, releases the rest of its lease in that partition, and does not count their delivery. As part
 -- of that read, the release cannot be lost with the broker's connection. Locked rows are left to expire.
@@ -81,6 +84,9 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.release_after_staged_nack FROM PUBLIC;
+CREATE TRIGGER release_lease AFTER DELETE ON queen.staged_acks FOR EACH ROW
+WHEN (old.comes_again AND NOT old.is_over AND NOT old.keeps_lease AND queen.is_unordered_lease(old.worker_id::text))
+EXECUTE FUNCTION queen.release_after_staged_nack();
 
 -- Moves a cursor past its finished messages after the change back to `ordered: true`. That change requires that no deliveries are left. If
 -- an imported file has some nevertheless, ordered delivery starts at the first of them.

@@ -19,7 +19,7 @@ async fn texts(db: &Database, sql: &str) -> Vec<String> {
 }
 
 /// Creates a role without privileges and with unusual defaults. Returns its name and its URL for this database.
-async fn new_role(db: &Database) -> (String, String) {
+pub(super) async fn new_role(db: &Database) -> (String, String) {
     let role = format!("regent_it_{}", uuid::Uuid::new_v4().simple());
     run(db, &unusual::create_role(&role)).await;
     let url = unusual::url_as(&db.url, &role);

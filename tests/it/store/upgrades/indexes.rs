@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use sqlx::Executor;
 
-use super::{PREVIOUS, database_at, definition, migrate, texts};
+use super::{RELEASE_0_7, database_at, definition, migrate, texts};
 use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, Road, eventually};
 
 const UP_TO_DATE: &str = "The schema is up to date.\n";
@@ -37,7 +37,7 @@ async fn a_database_with_the_old_indexes_gets_the_schema_of_a_new_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_work_of_the_previous_release_is_finished() {
-    let db = database_at(PREVIOUS).await;
+    let db = database_at(RELEASE_0_7).await;
     db.execute("CREATE INDEX log_partitions_by_id ON queen.log_partitions (id) WITH (deduplicate_items = off)").await;
     db.execute("CREATE INDEX stream_shards_by_state ON queen.stream_shards (greatest(state_id), greatest(wire_id))")
         .await;
@@ -66,7 +66,7 @@ async fn finished_work_needs_no_lock_and_keeps_the_key_of_an_operator() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_timeout_keeps_the_indexes_that_are_built() {
-    let db = database_at(PREVIOUS).await;
+    let db = database_at(RELEASE_0_7).await;
     let mut dump = db.application_with(&[("application_name", "pg_dump")]).await;
     dump.execute("BEGIN; LOCK TABLE queen.deliveries IN ACCESS SHARE MODE").await.unwrap();
     let broker = BrokerProcess::begin_on(&db.url, &[]);
@@ -81,7 +81,7 @@ async fn a_lock_timeout_keeps_the_indexes_that_are_built() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_migration_waits_while_the_previous_release_is_building() {
-    let db = database_at(PREVIOUS).await;
+    let db = database_at(RELEASE_0_7).await;
     let before = definition(&db).await;
     let mut builder = db.application().await;
     builder.execute("SELECT pg_advisory_lock(hashtext('queen.key_indexes'))").await.unwrap();
@@ -96,7 +96,7 @@ async fn the_migration_waits_while_the_previous_release_is_building() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unique_indexes_stay_while_an_object_of_the_user_depends_on_them() {
-    let db = database_at(PREVIOUS).await;
+    let db = database_at(RELEASE_0_7).await;
     db.execute(
         "CREATE VIEW public.names AS SELECT id, name FROM queen.log_partitions GROUP BY id;
          CREATE VIEW public.at AS SELECT committed FROM queen.log_consumers GROUP BY partition_id, group_id;

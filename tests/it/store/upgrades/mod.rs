@@ -1,5 +1,6 @@
 //! Starting on the database of an earlier release, and beside its brokers.
 
+mod functions;
 mod indexes;
 mod older_brokers;
 
@@ -10,8 +11,9 @@ use tokio::process::Command;
 
 use crate::harness::{Database, empty_database};
 
-/// The schema version of release 0.7.0.
-const PREVIOUS: i64 = 155;
+/// The schema version of release 0.8.0.
+const PREVIOUS: i64 = 165;
+const RELEASE_0_7: i64 = 155;
 
 /// A database with this schema version, in which no index has been replaced in the background.
 async fn database_at(version: i64) -> Database {
@@ -59,7 +61,7 @@ async fn migrate(db: &Database, flags: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scan_marks_survive_unless_a_seek_of_release_0_4_may_have_cancelled_them() {
     for (seeks, marks) in [(0, "1"), (1, "0")] {
-        let db = database_at(PREVIOUS).await;
+        let db = database_at(RELEASE_0_7).await;
         db.execute(
             "INSERT INTO queen.scan_marks (group_id, basis, horizon, pending, partitions, full_scan_at) VALUES (1, '', 0, '{}', 0, now())",
         )
@@ -69,4 +71,20 @@ async fn scan_marks_survive_unless_a_seek_of_release_0_4_may_have_cancelled_them
         migrate(&db, &[]).await;
         assert_eq!(texts(&db, "SELECT count(*)::text FROM queen.scan_marks").await, [marks]);
     }
+}
+
+/// An erasure would not find such an error, which can quote the payload.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_that_older_releases_left_behind_a_cursor_are_cleared() {
+    let db = database_at(PREVIOUS).await;
+    db.execute(
+        "INSERT INTO queen.log_consumers (partition_id, group_id, committed, last_error)
+         SELECT n, 1, 5, queen.pack_error(n, false, 'secret') FROM generate_series(4, 6) n",
+    )
+    .await;
+    migrate(&db, &[]).await;
+    assert_eq!(
+        texts(&db, "SELECT partition_id::text FROM queen.log_consumers WHERE last_error IS NOT NULL").await,
+        ["6"]
+    );
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{PREVIOUS, database_at, definition, migrate, migrate_command, texts};
-use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, eventually};
 
 const REGISTER: &str = "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'ancient', now())";
 const SIGN_OFF: &str = "DELETE FROM queen.brokers WHERE name = 'ancient'";
@@ -34,7 +34,7 @@ async fn waits_and_starts(db: &Database, variables: &[(&str, &str)]) {
         let is_waiting =
             async || client.try_send(Method::GET, "/readyz", None).await.is_ok_and(|reply| reply.status == 503);
         eventually(3 * PATIENCE, is_waiting).await;
-        eventually(3 * PATIENCE, async || broker.log().contains("older than 0.7.0")).await;
+        eventually(3 * PATIENCE, async || broker.log().contains("older than 0.8.0")).await;
         assert!(broker.log().contains("ancient"), "{}", broker.log());
         let finding = client.get("/api/v1/system/doctor").await.json()["findings"][0].take();
         assert!(finding["found"].as_str().unwrap().contains(r#"stop "ancient""#), "{finding}");
@@ -47,10 +47,10 @@ async fn waits_and_starts(db: &Database, variables: &[(&str, &str)]) {
     db.execute(SIGN_OFF).await;
     eventually(6 * PATIENCE, async || client.is_healthy().await).await;
     eventually(3 * PATIENCE, async || client.pop(&Pop::queue("q").group("g").all()).await.ids() == ["early"]).await;
-    assert_eq!(broker.log().matches("older than 0.7.0").count(), 1, "{}", broker.log());
+    assert_eq!(broker.log().matches("older than 0.8.0").count(), 1, "{}", broker.log());
 }
 
-/// Release 0.1 has no column for a version, and 0.6.0 none for a schema. The latter may also run on the schema of 0.7.0.
+/// Release 0.1 has no column for a version, and 0.6.0 none for a schema. A broker may also run on the schema of the next release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_changes_nothing_until_the_older_one_has_stopped() {
     for version in [11, 148, PREVIOUS] {
@@ -66,7 +66,7 @@ async fn a_broker_also_waits_if_it_has_nothing_to_migrate() {
     for applies in ["true", "false"] {
         let db = Database::fresh().await;
         db.execute(REGISTER).await;
-        db.execute("UPDATE queen.brokers SET schema_version = 154 WHERE name = 'ancient'").await;
+        db.execute("UPDATE queen.brokers SET schema_version = 155 WHERE name = 'ancient'").await;
         waits_and_starts(&db, &[("REGENT_APPLY_SCHEMA", applies)]).await;
     }
 }
@@ -90,7 +90,7 @@ async fn the_command_waits_until_a_killed_broker_has_been_silent_for_ten_seconds
 async fn neither_the_previous_release_nor_a_heartbeat_from_before_a_clock_step_is_an_obstacle() {
     let db = database_at(PREVIOUS).await;
     db.execute(
-        "INSERT INTO queen.brokers (id, name, last_seen, schema_version) VALUES (gen_random_uuid(), 'ancient', now(), 155),
+        "INSERT INTO queen.brokers (id, name, last_seen, schema_version) VALUES (gen_random_uuid(), 'ancient', now(), 165),
            (gen_random_uuid(), 'future', now() + interval '1 hour', NULL), (gen_random_uuid(), 'past', now() - interval '11 seconds', NULL)",
     )
     .await;
@@ -107,13 +107,4 @@ async fn a_schema_without_the_table_of_brokers_is_migrated() {
         .unwrap()
         .stop()
         .await;
-}
-
-/// Release 0.7.0 refuses several requests while a running broker lacks one of these values.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_previous_release_takes_this_broker_for_a_current_one() {
-    let broker = TestBroker::start().await;
-    let sql = "SELECT (knows_group_replays AND knows_tenant_states AND knows_job_queues AND knows_waiting_jobs
-        AND present_since <= now() AND schema_version >= 155)::text FROM queen.brokers";
-    eventually(PATIENCE, async || texts(&broker.db, sql).await == ["true"]).await;
 }

@@ -108,3 +108,5 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION queen.delete_allowance FROM PUBLIC;
+CREATE TRIGGER delete_allowance AFTER DELETE OR UPDATE OF id ON queen.consumer_groups FOR EACH ROW
+EXECUTE FUNCTION queen.delete_allowance();
