@@ -140,9 +140,6 @@ pub struct Backlog {
     /// Consumed messages, summed over all groups.
     consumed: i64,
     dead_letters: i64,
-    deliverable: i64,
-    #[serde(serialize_with = "time")]
-    deliverable_since: Option<DateTime<Utc>>,
     #[serde(serialize_with = "time")]
     oldest_pending_at: Option<DateTime<Utc>>,
     /// When the first wait or lease ends.

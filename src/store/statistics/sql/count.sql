@@ -204,12 +204,11 @@ CROSS JOIN LATERAL (
   SELECT w.pending + CASE WHEN d.jobs > 0 THEN coalesce(m.reused_jobs, 0) ELSE 0 END AS pending,
     w.processing + CASE WHEN e.is_reusing THEN g.reused_running ELSE 0 END AS processing,
     w.leased_partitions, coalesce(m.reused_jobs, w.reusable) AS reused_jobs, w.unfinished_partitions,
-    d.*, g.consumed, g.leases, g.reusable, g.deliverable, g.deliverable_since, g.groups,
+    d.*, g.consumed, g.leases, g.reusable, g.groups,
     CASE WHEN w.unfinished_partitions <= $6 AND $6 > 0 THEN ARRAY (SELECT id FROM worst) END AS unfinished
   FROM (SELECT coalesce(sum(lag), 0)::bigint AS pending, coalesce(sum(least(running, lag)), 0)::bigint AS processing, count(*) AS unfinished_partitions,
           count(*) FILTER (WHERE running > 0) AS leased_partitions, coalesce(sum(lag - read_lag), 0)::bigint AS reusable FROM worst) w,
     (SELECT min(pending_at) AS oldest_pending_at, nullif(min(changes_at), 'infinity') AS changes_at, coalesce(sum(jobs), 0)::bigint AS jobs FROM details) d,
     (SELECT coalesce(sum(greatest(u.appended - lag - skipped, 0)), 0)::bigint AS consumed, coalesce(sum(leases), 0)::bigint AS leases,
        coalesce(sum((reusable -> 'jobs')::bigint), 0)::bigint AS reusable, coalesce(max((reusable -> 'running')::bigint), 0) AS reused_running,
-       coalesce(max(deliverable), 0)::bigint AS deliverable, min(deliverable_at) - make_interval(secs => q.delay) AS deliverable_since,
        coalesce(jsonb_agg(results), '[]')::text AS groups FROM results) g) result

@@ -7,22 +7,21 @@
 WITH counted AS MATERIALIZED (
   SELECT u.*, ($2::text[])[u.ordinality] AS groups, q.age FROM ROWS FROM (jsonb_to_recordset($1) AS (queue_id int, partitions bigint, appended bigint,
       evicted bigint, pending bigint, processing bigint, leases bigint, leased_partitions bigint, consumed bigint, dead_letters bigint,
-      deliverable bigint, oldest_pending_at timestamptz, last_write_at timestamptz, deliverable_since timestamptz, at timestamptz,
+      oldest_pending_at timestamptz, last_write_at timestamptz, at timestamptz,
       changes bigint, edits bigint, cost bigint, due_at timestamptz, basis text, horizon bigint, full_pass_at timestamptz, reuse_until timestamptz,
       reuse_after timestamptz, reused_jobs bigint)) WITH ORDINALITY u,
     LATERAL (SELECT greatest(date_part('epoch', u.at - created_at), 1) AS age FROM queen.queues WHERE id = u.queue_id AND NOT fenced LIMIT 1) q),
 saved AS (
   INSERT INTO queen.stats AS s (queue_id, partitions, appended, evicted, pending, processing, leases, leased_partitions, consumed, dead_letters,
-    oldest_pending_at, last_write_at, computed_at, held, deliverable_since, recent_messages, recent_seconds)
-  -- Only release 0.7.0 reads `held` and `deliverable_since`.
+    oldest_pending_at, last_write_at, computed_at, recent_messages, recent_seconds)
   SELECT queue_id, partitions, appended, evicted, pending, processing, leases, leased_partitions, consumed, dead_letters, oldest_pending_at,
-    last_write_at, at, greatest(pending - deliverable, 0), deliverable_since, appended * least(86400 / age, 1), least(age, 86400)
+    last_write_at, at, appended * least(86400 / age, 1), least(age, 86400)
   FROM counted ORDER BY queue_id
   ON CONFLICT (queue_id) DO UPDATE SET (partitions, appended, evicted, pending, processing, leases, leased_partitions, consumed, dead_letters,
-      oldest_pending_at, last_write_at, computed_at, held, deliverable_since)
+      oldest_pending_at, last_write_at, computed_at)
     = ROW (excluded.partitions, excluded.appended, excluded.evicted, excluded.pending, excluded.processing, excluded.leases,
       excluded.leased_partitions, excluded.consumed, excluded.dead_letters, excluded.oldest_pending_at, excluded.last_write_at,
-      excluded.computed_at, excluded.held, excluded.deliverable_since),
+      excluded.computed_at),
     -- Until a queue's size is measured again, it is scaled with the number of messages.
     (segments, retained_bytes, segment_messages) = (SELECT ceil(s.segments * scale), s.retained_bytes * scale, total
       FROM (SELECT excluded.appended - excluded.evicted AS total) t, LATERAL (SELECT total::float8 / greatest(s.segment_messages, 1) AS scale) f),
