@@ -26,8 +26,10 @@ const LIVE_COST_MAX: i64 = 20_000;
 /// The consumer groups' totals are cached only if their query took at least this long.
 const QUICK: Duration = Duration::from_millis(250);
 /// Consumer group totals are cached for this many times the duration of their query. The query therefore occupies a
-/// connection for at most a fifth of the time.
+/// connection for at most a fifth of the time, unless it takes seconds.
 const CACHE_TIME_FACTOR: u32 = 4;
+/// A query that takes seconds has usually waited for a lock, which must not freeze the lag afterwards.
+const CACHE_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct GroupList {
@@ -63,7 +65,8 @@ impl GroupList {
         let queried_at = Instant::now();
         let totals: Arc<[GroupTotals]> = self.read_totals(tenant).await?.into();
         let cost = queried_at.elapsed();
-        let until = if cost < QUICK { queried_at } else { Instant::now() + cost * CACHE_TIME_FACTOR };
+        let until =
+            if cost < QUICK { queried_at } else { Instant::now() + (cost * CACHE_TIME_FACTOR).min(CACHE_TIME_MAX) };
         // Evict expired entries, including those of other tenants.
         cached.retain(|_, cached| cached.until > queried_at);
         cached.insert(tenant, CachedTotals { queried_at, until, totals: totals.clone() });

@@ -22,6 +22,8 @@ pub struct Worklist {
     budget: i64,
     /// The queues that cost more than the rules allow, or have failed.
     deferred: Vec<Due>,
+    /// The cost of the queues that were counted, or have failed alone.
+    pub spent: i64,
     /// The last error of a single queue.
     pub failure: Option<StoreError>,
 }
@@ -31,7 +33,7 @@ impl Worklist {
     pub fn new(queues: impl IntoIterator<Item = Due>, rules: Rules) -> Worklist {
         let mut seen = HashSet::new();
         let queues = queues.into_iter().filter(|due| due.cost <= rules.cost_max && seen.insert(due.queue)).collect();
-        Worklist { queues, retries: Vec::new(), rules, budget: i64::MAX, deferred: Vec::new(), failure: None }
+        Worklist { queues, retries: Vec::new(), rules, budget: i64::MAX, deferred: Vec::new(), spent: 0, failure: None }
     }
 
     pub fn within(self, budget: i64) -> Worklist {
@@ -50,6 +52,7 @@ impl Worklist {
                 for due in outgrown {
                     if due.cost > self.rules.cost_max { self.deferred.push(due) } else { self.retries.push(due) }
                 }
+                self.spent += censuses.iter().map(|census| census.spent).sum::<i64>();
                 return Ok(Some(censuses));
             }
             Err(error) if error.is_connection() || error.is_outdated() => return Err(error.into()),
@@ -60,6 +63,7 @@ impl Worklist {
             // Among the costly queues it has more time, and delays no cheap one.
             Err(error) => {
                 self.deferred.extend(batch.iter().map(|due| raised(due, LIGHT_COST_MAX)));
+                self.spent += batch.iter().map(|due| due.cost).sum::<i64>();
                 self.failure = Some(error);
             }
         }

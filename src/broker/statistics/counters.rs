@@ -144,7 +144,7 @@ impl Activity {
         self.with_queue(queue, |_| {});
     }
 
-    /// Like [`Activity::touched`], after an operator has changed jobs or dead letters. No earlier count of them is reused.
+    /// Like [`Activity::touched`], after an operator has changed jobs or dead letters. No earlier count of dead letters is reused.
     pub fn edited(&self, queue: QueueId) {
         self.edited.lock().insert(queue);
         self.touched(queue);

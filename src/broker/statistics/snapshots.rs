@@ -2,7 +2,7 @@
 //!
 //! Every broker marks the queues that it has changed as due. In each interval, one broker takes a census of the due queues
 //! (`store/statistics/census.rs`). Costly queues have their own turn, so that they delay no other. Both turns rest six times
-//! as long as they work.
+//! as long as they work. A wait for a lock is no work, so the rest is bounded by what was counted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,6 +25,8 @@ use crate::store::statistics::sizes::SizeScan;
 const LIGHT_TURN: &str = "census";
 const HEAVY_TURN: &str = "heavy_census";
 const REST_FACTOR: u32 = 6;
+/// The most time that counts as work for each unit of cost. A slow machine takes about half of it.
+const WORK_MICROS_PER_COST: u64 = 12;
 /// The work that a turn may do however short the interval is.
 const WORK_MIN: Duration = Duration::from_secs(1);
 /// If a broker stops during a costly census, another one repeats it after this many intervals.
@@ -37,6 +39,8 @@ const FRESHEN_EVERY: Duration = Duration::from_millis(250);
 const RECOUNT_COST_MAX: i64 = 10_000;
 /// The task that sums segment sizes sleeps for this multiple of its working time, so it is active 5% of the time.
 const SIZES_REST_FACTOR: u32 = 19;
+/// A step reads a few thousand rows, so a longer one has waited.
+const SIZES_STEP_MAX: Duration = Duration::from_millis(500);
 /// After this long on one queue, it is active only 1% of the time.
 const SIZES_LONG_SCAN: Duration = Duration::from_secs(20);
 const SIZES_LONG_REST_FACTOR: u32 = 99;
@@ -122,7 +126,8 @@ impl Statistics {
         if turn.is_some() || !self.ready.has_peers() {
             queues.due.extend(swept);
             let deadline = Instant::now() + WORK_MIN.max(self.interval() / REST_FACTOR);
-            self.count(Worklist::new(queues.due, self.rules(Pass::Routine, LIGHT_COST_MAX)), Some(deadline)).await?;
+            self.count(&mut Worklist::new(queues.due, self.rules(Pass::Routine, LIGHT_COST_MAX)), Some(deadline))
+                .await?;
         }
         Ok(())
     }
@@ -148,8 +153,11 @@ impl Statistics {
             return Ok(has_news);
         }
         let began = Instant::now();
-        let counted = self.count(Worklist::new(due, self.rules(Pass::Routine, i64::MAX)), Some(began + WORK_MIN)).await;
-        let period = (began.elapsed() * (REST_FACTOR + 1)).max(self.interval() - self.poll_interval());
+        let mut list = Worklist::new(due, self.rules(Pass::Routine, i64::MAX));
+        let counted = self.count(&mut list, Some(began + WORK_MIN)).await;
+        let work_max = Duration::from_micros(list.spent.unsigned_abs().saturating_mul(WORK_MICROS_PER_COST));
+        let period =
+            (began.elapsed() + began.elapsed().min(work_max) * REST_FACTOR).max(self.interval() - self.poll_interval());
         self.store.end_paced_run(HEAVY_TURN, period).await?;
         counted.map(|_| true)
     }
@@ -196,7 +204,7 @@ impl Statistics {
             && let Some(last) = queues.last()
         {
             after = last.queue.0;
-            let part = self.count(Worklist::new(queues, self.rules(Pass::Full, i64::MAX)), None).await?;
+            let part = self.count(&mut Worklist::new(queues, self.rules(Pass::Full, i64::MAX)), None).await?;
             done.partitions += part.partitions;
             done.queues += part.queues;
         }
@@ -230,7 +238,7 @@ impl Statistics {
                 let started = Instant::now();
                 let sizes = scan.step(&self.store).await?;
                 let factor = if started < long_at { SIZES_REST_FACTOR } else { SIZES_LONG_REST_FACTOR };
-                tokio::time::sleep(started.elapsed() * factor).await;
+                tokio::time::sleep(started.elapsed().min(SIZES_STEP_MAX) * factor).await;
                 if let Some(sizes) = sizes {
                     break sizes;
                 }
@@ -251,7 +259,7 @@ impl Statistics {
         let due = self.store.due_queues_up_to(budget).await?.due;
         let is_idle = due.is_empty();
         let list = Worklist::new(due.into_iter().chain(others), self.rules(Pass::Routine, budget));
-        self.count(list.within(budget), None).await?;
+        self.count(&mut list.within(budget), None).await?;
         if is_idle && !self.activity.is_stale() {
             self.state.has_marked.store(false, Ordering::Release);
         }
@@ -259,7 +267,7 @@ impl Statistics {
     }
 
     /// Counts and saves the queues of the list, and begins no batch after the deadline. The rest stays due.
-    async fn count(&self, mut list: Worklist, deadline: Option<Instant>) -> BrokerResult<Refreshed> {
+    async fn count(&self, list: &mut Worklist, deadline: Option<Instant>) -> BrokerResult<Refreshed> {
         let mut done = Refreshed::default();
         while deadline.is_none_or(|deadline| Instant::now() < deadline)
             && let Some(censuses) = list.count_next(&self.store).await?
@@ -273,6 +281,6 @@ impl Statistics {
             self.store.defer_queues(&deferred).await?;
             self.state.has_heavy.fetch_or(deferred.iter().any(|due| due.cost > LIGHT_COST_MAX), Ordering::Relaxed);
         }
-        list.failure.map_or(Ok(done), |error| Err(error.into()))
+        list.failure.take().map_or(Ok(done), |error| Err(error.into()))
     }
 }

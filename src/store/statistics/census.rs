@@ -4,8 +4,8 @@
 //! `queen.censuses`, like that of a scan (`messages/scan_marks.rs`). While its `basis` holds, and until `full_pass_at`, the
 //! candidates are only the `unfinished` partitions and those that were written at or after the `horizon`.
 //!
-//! An outage can leave millions of waiting jobs or dead letters. A costly count of them is reused until `reuse_until`: new dead
-//! letters are added to it, and only the jobs that are due by `reuse_after` are read.
+//! An outage can leave millions of dead letters. A costly count of them is reused until `reuse_until`, and new ones are added to
+//! it. Waiting jobs are always counted, because they belong to the lag.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -37,7 +37,7 @@ const SHARED_COST_MAX: i64 = 2_000;
 /// A queue with more unfinished partitions leaves no mark.
 const UNFINISHED_MAX: i32 = 250_000;
 const HEAVY_TIMEOUT: Duration = Duration::from_mins(10);
-/// A count of fewer jobs or dead letters is not reused, so the figures of most queues are always exact.
+/// A count of fewer dead letters is not reused, so the figures of most queues are always exact.
 const REUSED_ROWS_MIN: i64 = 2_000;
 /// A reuse lasts ten intervals, but no longer than this, unless its repetition would read more rows per second than this.
 const REUSE_USUAL: Duration = Duration::from_secs(100);
@@ -45,9 +45,6 @@ const REUSED_ROWS_PER_SECOND: u64 = 5_000;
 const REUSE_MAX: Duration = Duration::from_mins(10);
 /// Whether a running job holds up others depends on the time, so a queue with leases is counted after this many intervals.
 const LEASED_INTERVALS: u32 = 3;
-/// An unchanged queue that is not small is counted after this many intervals, or after this long for each unit of its cost.
-const ROUTINE_INTERVALS: u32 = 6;
-const ROUTINE_MICROS_PER_COST: u64 = 5_000;
 /// A mark holds for this long, or for this long per pair. That is the schedule of full ready scans.
 const MARK_LIFE_MIN: Duration = Duration::from_mins(5);
 const MARK_MICROS_PER_PAIR: u64 = 1_400;
@@ -74,11 +71,11 @@ fn count_statement(joins: bool) -> String {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// Uses the marks, and reuses costly counts.
+    /// Uses the marks, and reuses costly counts of dead letters.
     Routine,
     /// Uses no earlier result.
     Full,
-    /// Uses the marks, but counts all jobs. It counts no dead letters, so its results must not be saved.
+    /// Uses the marks. It counts no dead letters, so its results must not be saved.
     Live,
 }
 
@@ -145,17 +142,10 @@ pub struct Backlog {
     /// When the first wait or lease ends.
     #[serde(serialize_with = "time")]
     changes_at: Option<DateTime<Utc>>,
-    /// The jobs that were read, and those that a reuse would not read or has not read.
+    /// The number of jobs that were read.
     jobs: i64,
-    reusable: i64,
-    /// Whether this count has reused an earlier one of jobs.
-    is_reusing: bool,
     #[serde(serialize_with = "time")]
     reuse_until: Option<DateTime<Utc>>,
-    #[serde(serialize_with = "time")]
-    reuse_after: Option<DateTime<Utc>>,
-    /// The part of `pending` that comes from the reusable jobs.
-    reused_jobs: Option<i64>,
     unfinished_partitions: i64,
     #[serde(skip)]
     unfinished: Option<Vec<i64>>,
@@ -170,6 +160,9 @@ pub struct Census {
     pub survey: Survey,
     #[serde(flatten)]
     pub backlog: Backlog,
+    /// What this census has cost.
+    #[serde(skip)]
+    pub spent: i64,
     /// What the next census is expected to cost, and when it is due unless the queue changes.
     cost: i64,
     #[serde(serialize_with = "time")]
@@ -185,29 +178,27 @@ impl Census {
         backlog.pending = backlog.pending.min(survey.appended - survey.evicted);
         backlog.processing = backlog.processing.min(backlog.pending);
 
-        let rows = backlog.jobs + backlog.dead_letters + if backlog.is_reusing { backlog.reusable } else { 0 };
-        let reuse_until = backlog.reuse_until.or_else(|| after(reuse_time(interval, rows)));
-        if backlog.reusable >= REUSED_ROWS_MIN {
-            backlog.reuse_until = reuse_until.min(backlog.reuse_after);
-        } else {
-            backlog.reuse_until = reuse_until.filter(|_| backlog.dead_letters >= REUSED_ROWS_MIN);
-            (backlog.reuse_after, backlog.reused_jobs) = (None, None);
-        }
+        // A reused count misses the dead letters that were deleted meanwhile, so it is repeated when the reuse ends.
+        let recount_at = backlog.reuse_until.filter(|_| backlog.dead_letters >= REUSED_ROWS_MIN);
+        let reuse_until = backlog.reuse_until.or_else(|| after(reuse_time(interval, backlog.dead_letters)));
+        backlog.reuse_until = reuse_until.filter(|_| backlog.dead_letters >= REUSED_ROWS_MIN);
 
+        let rows = backlog.jobs + backlog.dead_letters;
+        let spent = survey.cost(survey.pairs) + rows / ROWS_PER_PAIR;
         let groups = survey.groups.max(1);
         let skips_next = !survey.is_incremental && survey.partitions > SMALL_COST_MAX;
         let pairs = if skips_next { backlog.unfinished_partitions * groups } else { survey.pairs };
         let cost = survey.cost(pairs.max(survey.partitions.min(SMALL_COST_MAX) * groups)) + rows / ROWS_PER_PAIR;
         let mark_life = micros(survey.partitions * groups, MARK_MICROS_PER_PAIR).max(MARK_LIFE_MIN);
         survey.full_pass_at = survey.full_pass_at.or_else(|| after(mark_life));
-        let routine = micros(cost, ROUTINE_MICROS_PER_COST).max(interval.saturating_mul(ROUTINE_INTERVALS));
         let times = [
             backlog.changes_at,
-            backlog.reuse_until,
+            recount_at,
             after(interval.saturating_mul(LEASED_INTERVALS)).filter(|_| backlog.leases > 0),
-            after(routine).filter(|_| cost > SMALL_COST_MAX),
+            // The sweep visits small queues instead.
+            survey.full_pass_at.filter(|_| cost > SMALL_COST_MAX),
         ];
-        Census { survey, backlog, cost, due_at: times.into_iter().flatten().min() }
+        Census { survey, backlog, spent, cost, due_at: times.into_iter().flatten().min() }
     }
 }
 
@@ -275,7 +266,6 @@ impl Store {
             .bind(candidates)
             .bind(STUCK_DELIVERIES)
             .bind(rules.pass == Pass::Routine)
-            .bind(reuse_time(rules.interval, expected_cost.saturating_mul(ROWS_PER_PAIR)).as_secs_f64())
             .bind(if are_small || rules.pass == Pass::Live { 0 } else { UNFINISHED_MAX })
             .bind((rules.pass != Pass::Live).then_some(REUSED_ROWS_MIN));
         if expected_cost.max(surveys.iter().map(|survey| survey.pairs).sum()) <= LIGHT_COST_MAX {

@@ -7,7 +7,6 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::database::migrate::schema_version;
 use crate::store::error::{StoreResult, Timed};
 
 const DURING: &str = "paging queues";
@@ -30,7 +29,7 @@ macro_rules! basis {
 pub(super) use basis;
 
 /// Finds the changes that no broker has marked. It returns the next small queues in id order, and marks the others if their
-/// basis has changed. A broker that has died or is older may have changed any queue, so then all that are not small are marked.
+/// basis has changed. A broker that has died may have changed any queue, so then all that are not small are marked.
 const SWEEP: &str = concat!(
     "WITH page AS MATERIALIZED (SELECT * FROM ( \
          SELECT *, sum(CASE WHEN cost <= $5 THEN greatest(cost, 8) ELSE 0 END) OVER (ORDER BY id + 0) AS total, count(*) OVER () AS visited \
@@ -42,7 +41,7 @@ const SWEEP: &str = concat!(
      outdated AS (SELECT id FROM page q WHERE cost > $5 AND (counted_at > clock_timestamp() OR counted_basis <> (SELECT basis FROM ",
     basis!(),
     " b)) UNION SELECT queue_id FROM queen.censuses WHERE due_at > now() AND cost > $5 AND EXISTS (SELECT FROM queen.brokers \
-         WHERE last_seen > now() - interval '1 minute' AND (schema_version < $6 OR last_seen < now() - interval '10 seconds'))), \
+         WHERE last_seen > now() - interval '1 minute' AND last_seen < now() - interval '10 seconds')), \
      marked AS (UPDATE queen.censuses SET due_at = now() WHERE queue_id = ANY (ARRAY ( \
        SELECT m.queue_id FROM outdated o, LATERAL (SELECT queue_id FROM queen.censuses \
          WHERE queue_id = o.id AND (due_at <= now()) IS NOT TRUE FOR UPDATE SKIP LOCKED) m))), \
@@ -61,7 +60,7 @@ pub struct Due {
 
 #[derive(Debug)]
 pub struct DueQueues {
-    /// Longest due first.
+    /// Longest due first, but those that only await their full pass come last.
     pub due: Vec<Due>,
     /// Whether any queue, due or not, costs more than was asked for.
     pub has_costlier: bool,
@@ -80,7 +79,7 @@ pub struct Changes {
     pub queues: BTreeSet<QueueId>,
     /// These stand for their queues.
     pub groups: BTreeSet<GroupId>,
-    /// The queues whose jobs or dead letters an operator has changed. No earlier count of these is reused.
+    /// The queues whose jobs or dead letters an operator has changed. No earlier count of their dead letters is reused.
     pub edited: BTreeSet<QueueId>,
 }
 
@@ -90,21 +89,29 @@ impl Changes {
     }
 }
 
-/// SQL for the arrays of the ids and costs of the due queues that meet `$condition`. Queues that are write-protected for a tenant
-/// move are left out, because the data of an unfinished import has not been validated yet.
+/// SQL for the [`DueColumns`] of the due queues that meet `$condition`. Queues that are write-protected for a tenant move are left
+/// out, because the data of an unfinished import has not been validated yet.
 macro_rules! due_queues {
     ($condition:literal) => {
         concat!(
-            " FROM (SELECT coalesce(array_agg(queue_id), '{}') AS ids, coalesce(array_agg(cost), '{}') AS costs FROM ( \
-               SELECT queue_id, cost FROM queen.censuses m WHERE due_at <= now() AND ",
+            " FROM (SELECT coalesce(array_agg(queue_id), '{}') AS ids, coalesce(array_agg(cost), '{}') AS costs, \
+                 coalesce(array_agg(is_unchanged), '{}') AS unchanged FROM ( \
+               SELECT queue_id, cost, (due_at = full_pass_at) IS TRUE AS is_unchanged FROM queen.censuses m WHERE due_at <= now() AND ",
             $condition,
             " AND (SELECT NOT fenced FROM queen.queues WHERE id = m.queue_id) ORDER BY due_at LIMIT 20000) d) due"
         )
     };
 }
 
-fn zipped(ids: Vec<i32>, costs: Vec<i64>) -> Vec<Due> {
-    ids.into_iter().zip(costs).map(|(id, cost)| Due { queue: QueueId(id), cost }).collect()
+/// The ids and costs of due queues, whether each only awaits its full pass, and one further column.
+type DueColumns<T> = (Vec<i32>, Vec<i64>, Vec<bool>, T);
+
+/// Puts the unchanged queues last, so that thousands of idle ones cannot delay a busy one.
+fn in_order<T>((ids, costs, unchanged, further): DueColumns<T>) -> (Vec<Due>, T) {
+    let queues = ids.into_iter().zip(costs).map(|(id, cost)| Due { queue: QueueId(id), cost });
+    let mut queues: Vec<_> = queues.zip(unchanged).collect();
+    queues.sort_by_key(|(_, is_unchanged)| *is_unchanged);
+    (queues.into_iter().map(|(due, _)| due).collect(), further)
 }
 
 impl Store {
@@ -117,7 +124,8 @@ impl Store {
                UNION ALL SELECT queue_id, 0 FROM queen.consumer_groups WHERE id = ANY ($3::int[])) u \
              WHERE (SELECT id FROM queen.queues WHERE id = u.id) IS NOT NULL GROUP BY id ORDER BY id \
              ON CONFLICT (queue_id) DO UPDATE SET changes = m.changes + 1, edits = m.edits + excluded.edits, \
-               due_at = least(m.due_at, excluded.due_at), reuse_until = CASE WHEN excluded.edits = 0 THEN m.reuse_until END",
+               due_at = least(nullif(m.due_at, m.full_pass_at), excluded.due_at), \
+               reuse_until = CASE WHEN excluded.edits = 0 THEN m.reuse_until END",
         );
         let ids = |queues: &BTreeSet<QueueId>| queues.iter().map(|queue| queue.0).collect::<Vec<_>>();
         let query = query.bind(ids(&changes.queues)).bind(ids(&changes.edited));
@@ -142,8 +150,9 @@ impl Store {
             "SELECT due.*, EXISTS (SELECT FROM queen.censuses WHERE due_at > '-infinity' AND cost > $1)",
             due_queues!("cost <= $1")
         );
-        let (ids, costs, has_costlier) = sqlx::query_as(sql).bind(cost_max).fetch_one(&self.pool).timed(DURING).await?;
-        Ok(DueQueues { due: zipped(ids, costs), has_costlier })
+        let (due, has_costlier) =
+            in_order(sqlx::query_as(sql).bind(cost_max).fetch_one(&self.pool).timed(DURING).await?);
+        Ok(DueQueues { due, has_costlier })
     }
 
     /// Returns the due queues that cost more than `cost`, and when a queue of such a cost was last counted.
@@ -152,14 +161,13 @@ impl Store {
             "SELECT due.*, (SELECT max(counted_at) FROM queen.censuses WHERE due_at > '-infinity' AND cost > $1)",
             due_queues!("cost > $1")
         );
-        let (ids, costs, counted_at) = sqlx::query_as(sql).bind(cost).fetch_one(&self.pool).timed(DURING).await?;
-        Ok((zipped(ids, costs), counted_at))
+        Ok(in_order(sqlx::query_as(sql).bind(cost).fetch_one(&self.pool).timed(DURING).await?))
     }
 
     /// Continues the sweep of the turn `name` after this queue id.
     pub async fn sweep_queues(&self, name: &str, after: i32) -> StoreResult<Vec<Due>> {
         let query = sqlx::query_as(SWEEP).bind(name).bind(after).bind(SWEEP_QUEUES_MAX).bind(SWEEP_COST_MAX);
-        query.bind(SMALL_COST_MAX).bind(schema_version()).fetch_all(&self.claims).timed(DURING).await
+        query.bind(SMALL_COST_MAX).fetch_all(&self.claims).timed(DURING).await
     }
 
     /// Returns the next queues in id order, except those that are write-protected for a tenant move.

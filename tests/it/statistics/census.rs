@@ -259,11 +259,8 @@ async fn a_wide_queue_is_due_only_after_a_change_that_may_be_unmarked() {
     assert_eq!([is_counted().await, is_counted().await], [true, false]);
     broker.pop(&Pop::partition("q", "missing").group("new").all()).await;
     assert_eq!([is_counted().await, is_counted().await], [true, false]);
-    for (schema, seconds) in [(155, 0), (1_000_000, 20)] {
-        let sql = "INSERT INTO queen.brokers (id, name, last_seen, schema_version) \
-                   VALUES (gen_random_uuid(), 'older or dead', now() - $2 * interval '1 s', $1)";
-        sqlx::query(sql).bind(schema).bind(seconds).execute(&broker.db.pool).await.unwrap();
-        assert!(is_counted().await, "{schema}");
-        broker.db.execute("DELETE FROM queen.brokers WHERE name = 'older or dead'").await;
-    }
+    let dead = "INSERT INTO queen.brokers (id, name, last_seen, schema_version) \
+                VALUES (gen_random_uuid(), 'dead', now() - interval '20 s', 1000000)";
+    broker.db.execute(dead).await;
+    assert!(is_counted().await);
 }

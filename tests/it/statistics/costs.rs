@@ -2,6 +2,9 @@
 //!
 //! The tests run every pass themselves, so they count intervals instead of waiting for them.
 
+use std::time::{Duration, Instant};
+
+use regent::store::statistics::schedule::Changes;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -53,33 +56,79 @@ async fn rows_read(db: &Database, table: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interval_reads_under_half_of_the_waiting_jobs_and_still_shows_new_ones() {
-    for groups in [&["g"][..], &["g", "h"]] {
-        let db = after_an_outage(groups, "failed").await;
-        let before = rows_read(&db, "deliveries").await;
-        let broker = Broker::tuned(&db.url, without_statistics).await;
-        for interval in 1..=18 {
-            broker.push_ids("q", "p", [interval.to_string()]).await;
-            end_interval(&db).await;
-            run_interval(&broker).await;
-            assert_eq!(number(&db, "SELECT pending FROM queen.stats").await, JOBS + interval);
-            let lag = format!("regent_group_lag_messages{{queue=\"q\",group=\"g\"}} {}\n", JOBS + interval);
-            assert!(broker.get("/metrics/prometheus").await.text.contains(&lag), "{lag}");
-        }
-        broker.stop().await;
-        let per_interval = (rows_read(&db, "deliveries").await - before) / 18;
-        assert!((1..JOBS * groups.len() as i64 / 2).contains(&per_interval), "{per_interval} rows for {groups:?}");
+async fn the_lag_includes_every_job_that_fails_after_a_count() {
+    let db = after_an_outage(&["g"], "failed").await;
+    let broker = Broker::tuned(&db.url, without_statistics).await;
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    for interval in 1..=3 {
+        broker.push_ids("q", "p", [interval.to_string()]).await;
+        let mut items = broker.pop(&Pop::queue("q").group("g")).await.items("failed");
+        items[0]["delayMs"] = json!(3_600_000);
+        broker.ack("g", items).await;
+        end_interval(&db).await;
+        run_interval(&broker).await;
+        assert_eq!(number(&db, "SELECT pending FROM queen.stats").await, JOBS + interval);
+        assert_eq!(number(&db, "SELECT lag FROM queen.group_stats").await, JOBS + interval);
     }
+    broker.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reused_count_is_repeated_after_ten_intervals() {
-    let db = after_an_outage(&["g"], "failed").await;
+async fn a_reused_count_of_dead_letters_is_repeated_after_ten_intervals() {
+    let db = after_an_outage(&["g"], "dlq").await;
     let broker = Broker::tuned(&db.url, |config| config.statistics.stats_interval_ms = 100).await;
     broker.post("/api/v1/stats/refresh", "").await.expect(200);
-    db.execute("DELETE FROM queen.deliveries WHERE log_offset BETWEEN 1 AND 100").await;
-    eventually(PATIENCE, async || number(&db, "SELECT pending FROM queen.stats").await == JOBS - 100).await;
+    db.execute("DELETE FROM queen.dead_letters WHERE log_offset BETWEEN 1 AND 100").await;
+    broker.push_ids("q", "p", ["change"]).await;
+    eventually(PATIENCE, async || number(&db, "SELECT dead_letters FROM queen.stats").await == JOBS - 100).await;
     broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unchanged_queue_waits_for_its_full_pass_and_then_for_changed_queues() {
+    let broker = TestBroker::cold(|config| config.statistics.stats_interval_ms = 10_000).await;
+    add_wide_queue(&broker, 300).await;
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    assert_eq!(number(&broker.db, "SELECT count(*) FROM queen.censuses WHERE due_at = full_pass_at").await, 1);
+    broker.push_ids("busy", "p", ["m"]).await;
+    let db = broker.stop_keeping_the_database().await;
+    db.execute("UPDATE queen.censuses SET due_at = '2000-01-01', full_pass_at = '2000-01-01' WHERE cost > 200").await;
+    db.execute("UPDATE queen.censuses SET due_at = now() WHERE cost <= 200").await;
+    let store = db.store().await;
+    let is_wide = async || {
+        let due = store.due_queues_up_to(i64::MAX).await.unwrap().due;
+        due.iter().map(|due| (due.cost > 200, due.queue)).collect::<Vec<_>>()
+    };
+    let [(false, _), (true, wide)] = is_wide().await[..] else { panic!("the idle queue is not last") };
+    let changes = Changes { queues: [wide].into(), ..Changes::default() };
+    store.mark_due(&changes, Duration::from_mins(1)).await.unwrap();
+    assert_eq!(is_wide().await[0], (true, wide));
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_census_that_has_waited_for_a_lock_does_not_rest_for_that_wait() {
+    let broker = TestBroker::tuned(Road::Fused, |config| config.statistics.stats_interval_ms = 100).await;
+    broker.push_ids("q", "p", ["m"]).await;
+    broker.pop(&Pop::partition("q", "missing").group("g").all()).await;
+    let db = &broker.db;
+    db.execute("INSERT INTO queen.turns (name, taken_at, reached) VALUES ('heavy_census', now(), 3600000)").await;
+    eventually(PATIENCE, async || {
+        // This is how a queue is deferred after its census has timed out.
+        db.execute("UPDATE queen.censuses SET cost = 50001, due_at = now()").await;
+        broker.run_now("statistics").await;
+        number(db, "SELECT count(*) FROM queen.censuses WHERE cost = 50001").await == 1
+    })
+    .await;
+    let (mut lock, began) = (db.pool.begin().await.unwrap(), Instant::now());
+    sqlx::query("LOCK TABLE queen.deliveries").execute(&mut *lock).await.unwrap();
+    db.execute("DELETE FROM queen.turns WHERE name = 'heavy_census'").await;
+    let period = "SELECT coalesce(max(reached), 0)::bigint FROM queen.turns WHERE name = 'heavy_census'";
+    eventually(PATIENCE, async || number(db, period).await > 0).await;
+    sqlx::query("SELECT pg_sleep(1)").execute(&mut *lock).await.unwrap();
+    lock.rollback().await.unwrap();
+    eventually(PATIENCE, async || number(db, period).await >= 1_000).await;
+    assert!(number(db, period).await < 2 * began.elapsed().as_millis() as i64);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,15 +4,14 @@
 -- $1 jsonb     the queues: each has `queue_id`, `partitions`, `appended`, `is_incremental`, and its part of $2 from `first` to `last`
 -- $2 bigint[]  the candidate partitions. With `joins`, all partitions of the queue are candidates
 -- $3 int       the number of deliveries from which a message is stuck
--- $4 bool      whether a costly count of jobs or dead letters may be reused
--- $5 float8    the seconds for which a new count of jobs can be reused
--- $6 int       returns the unfinished partitions only if there are at most this many
--- $7 bigint    the number of dead letters from which their count is costly, or NULL to leave them uncounted
-SELECT q.id AS queue_id, statement_timestamp() AS at, m.reuse_until, e.is_reusing, e.reuse_after, result.*,
-  CASE WHEN $7::bigint IS NULL THEN 0 ELSE coalesce(
+-- $4 bool      whether a costly count of dead letters may be reused
+-- $5 int       returns the unfinished partitions only if there are at most this many
+-- $6 bigint    the number of dead letters from which their count is costly, or NULL to leave them uncounted
+SELECT q.id AS queue_id, statement_timestamp() AS at, m.reuse_until, result.*,
+  CASE WHEN $6::bigint IS NULL THEN 0 ELSE coalesce(
     (SELECT s.dead_letters + (SELECT count(*) FROM (SELECT FROM queen.dead_letters d
        WHERE d.queue_id = s.queue_id AND d.failed_at > s.computed_at AND d.failed_at <= statement_timestamp() ORDER BY d.failed_at) newer)
-     FROM queen.stats s WHERE s.queue_id = q.id AND m.reuse_until IS NOT NULL AND s.dead_letters - $7 >= 0),
+     FROM queen.stats s WHERE s.queue_id = q.id AND m.reuse_until IS NOT NULL AND s.dead_letters - $6 >= 0),
     (SELECT count(*) FROM queen.dead_letters WHERE queue_id = q.id)) END AS dead_letters
 FROM jsonb_to_recordset($1) AS u (queue_id int, partitions bigint, appended bigint, is_incremental bool, first int, last int)
 CROSS JOIN LATERAL (
@@ -20,11 +19,8 @@ CROSS JOIN LATERAL (
     {has_unregistered} AS has_unregistered,
     (SELECT true FROM queen.consumer_groups WHERE queue_id + 0 = u.queue_id AND mode IS NOT NULL LIMIT 1) IS NOT NULL AS has_registered
   FROM queen.queues WHERE id = u.queue_id OFFSET 0) q
-LEFT JOIN LATERAL (SELECT reuse_until, reuse_after, reused_jobs FROM queen.censuses WHERE queue_id = q.id AND $4
+LEFT JOIN LATERAL (SELECT reuse_until FROM queen.censuses WHERE queue_id = q.id AND $4
   AND statement_timestamp() BETWEEN counted_at AND reuse_until OFFSET 0) m ON true
--- While a count is reused, only the first of a pair's jobs that are due after `reuse_after` is read, and the others are added to the totals.
-CROSS JOIN LATERAL (SELECT m.reuse_after IS NOT NULL AS is_reusing, coalesce(m.reuse_after, 'infinity') AS read_until,
-  coalesce(m.reuse_after, statement_timestamp() + make_interval(secs => $5 + least(q.lease_time, 600))) AS reuse_after OFFSET 0) e
 CROSS JOIN LATERAL (
   WITH partitions AS NOT MATERIALIZED (
 \if :joins
@@ -66,7 +62,7 @@ CROSS JOIN LATERAL (
       {consumed} + coalesce(c.handed_out - c.committed, 0) AS consumed
     FROM (SELECT * FROM sources OFFSET 0) p, LATERAL (SELECT (p.stored).*) c, LATERAL (SELECT (p.reader).*) g OFFSET 0),
   backlogs AS NOT MATERIALIZED (
-    SELECT c.*, d.jobs, d.retry_at, d.next_at, d.due_at, d.due, d.lease_ids, d.reusable, d.reusable_running, d.reusable_waiting,
+    SELECT c.*, d.jobs, d.retry_at, d.next_at, d.due_at, d.due, d.lease_ids,
       d.waiting - (d.first_waiting = d.first)::int AS waiting_jobs, d.first_waiting, coalesce(c.uncharged, d.uncharged) AS deliveries,
       greatest(c.done, c.handed_out) AS handed, greatest(c.last_offset - greatest(c.done, c.handed_out), 0) + coalesce(d.jobs, 0) AS lag,
       CASE WHEN q.delay = 0 THEN c.last_offset
@@ -78,25 +74,18 @@ CROSS JOIN LATERAL (
         min(due_at) FILTER (WHERE NOT is_due) AS next_at, min(due_at) FILTER (WHERE NOT is_due AND lease_id IS NULL) AS retry_at,
         array_agg(lease_id) FILTER (WHERE NOT is_due AND lease_id IS NOT NULL) AS lease_ids,
         count(*) FILTER (WHERE is_waiting AND NOT is_due) AS waiting, min(log_offset) FILTER (WHERE is_waiting AND NOT is_due) AS first_waiting,
-        max(receives - failures - coalesce(queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at), 0)) AS uncharged,
-        greatest(count(*) FILTER (WHERE is_late) - 1, 0) AS reusable, greatest(count(lease_id) FILTER (WHERE is_late) - 1, 0) AS reusable_running,
-        greatest(count(*) FILTER (WHERE is_late AND is_waiting) - 1, 0) AS reusable_waiting
+        max(receives - failures - coalesce(queen.excused_attempts(excused_attempts, receives - failures, lease_id, started_at, due_at), 0)) AS uncharged
       FROM (
-        SELECT *, due_at <= statement_timestamp() AS is_due, due_at > e.reuse_after AS is_late FROM queen.deliveries
+        SELECT *, due_at <= statement_timestamp() AS is_due FROM queen.deliveries
         WHERE queen.index_key(group_id) = c.group_id AND queen.index_key(partition_id) = c.id
-          AND queen.index_key(due_at) BETWEEN c.next_due AND e.read_until AND log_offset + 0 > c.done
-        UNION ALL (
-          SELECT *, false, true FROM queen.deliveries WHERE e.is_reusing AND queen.index_key(group_id) = c.group_id
-            AND queen.index_key(partition_id) = c.id AND queen.index_key(due_at) > e.read_until AND log_offset + 0 > c.done
-          ORDER BY queen.index_key(due_at) LIMIT 1)) job
+          AND queen.index_key(due_at) BETWEEN c.next_due AND 'infinity' AND log_offset + 0 > c.done) job
       OFFSET 0) totals WHERE c.handed_out > c.done AND c.next_due IS NOT NULL OFFSET 0) d ON true OFFSET 0),
   offers AS NOT MATERIALIZED (
     SELECT *, CASE WHEN offered > 0 AND (token_at > statement_timestamp() OR filled_at IS NOT NULL)
       THEN queen.limited_until(id, group_id, slots_taken, rate_at, q.slots, q.rate, statement_timestamp()) IS NOT NULL END AS is_full
     FROM backlogs, LATERAL (SELECT greatest(undelayed - handed, 0) + coalesce(due, 0) AS offered) o OFFSET 0),
   pairs AS MATERIALIZED (
-    SELECT id, group_id, lag, jobs, offered, is_full, waiting_jobs, first_waiting IS NOT NULL AS has_waiting, reusable, reusable_running,
-      reusable_waiting, consumed, next_at,
+    SELECT id, group_id, lag, jobs, offered, is_full, waiting_jobs, first_waiting IS NOT NULL AS has_waiting, consumed, next_at,
       -- A partition that works at its limit is free for a moment after each ack or token, so it counts as limited for a little longer.
       CASE WHEN paused_until > statement_timestamp() THEN 'p'::"char" WHEN lag = 0 THEN NULL WHEN lease_id IS NOT NULL THEN 'l'
         WHEN not_before > statement_timestamp() THEN 'w' WHEN offered = 0 THEN CASE WHEN lease_ids IS NULL THEN 'w'::"char" ELSE 'l' END
@@ -121,7 +110,6 @@ CROSS JOIN LATERAL (
       -- More than a minute's worth of a rate is no work for more consumers.
       sum(least(offered, ceil(nullif(q.rate, 0) * 60)))::bigint AS offered, sum(running) AS running, sum(leased_backlog) AS leased_backlog,
       sum(waiting_jobs) AS waiting_jobs, bool_or(has_waiting) AS has_waiting, sum(jobs) AS jobs, sum(consumed) AS consumed,
-      sum(reusable) AS reusable, sum(reusable_running) AS reusable_running, sum(reusable_waiting) AS reusable_waiting,
       max(delivered_at) AS delivered_at, min(changes_at) AS changes_at, min(next_at) FILTER (WHERE running > 0) AS visible_at,
       array_agg(id) AS ids, array_agg(lag) AS lags, array_agg(running::int) AS runnings, array_agg(is_stuck) AS stucks, array_agg(waited_at) AS waits
     FROM pairs GROUP BY group_id, state),
@@ -164,7 +152,6 @@ CROSS JOIN LATERAL (
       sum(offered) FILTER (WHERE state = 'r') AS deliverable, min(deliverable_at) FILTER (WHERE state = 'r') AS deliverable_at,
       sum(full_partitions) AS full_partitions, sum(running) AS running, sum(leased_backlog) AS leased_backlog, sum(waiting_jobs) AS waiting_jobs,
       coalesce(sum(jobs), 0) AS jobs, sum(consumed) AS consumed, max(delivered_at) AS delivered_at, min(visible_at) AS visible_at,
-      sum(reusable) AS reusable, sum(reusable_running) AS reusable_running, sum(reusable_waiting) AS reusable_waiting,
       min(oldest_at) AS oldest_at, min(waiting_job_at) AS waiting_job_at, min(released_at) AS released_at,
       -- The partitions that have just delivered are excused while the group uses about half of their slots.
       CASE WHEN sum(free_slots) <= sum(sampled_running) + 3 THEN min(unserved_at) ELSE min(waiting_at) END AS waiting_at,
@@ -177,11 +164,11 @@ CROSS JOIN LATERAL (
     SELECT s.group_id, statement_timestamp() AS counted_at,
       CASE WHEN (SELECT mode IS NOT NULL FROM queen.consumer_groups WHERE id = s.group_id) THEN u.partitions ELSE greatest(s.pairs, o.cursors) END AS cursors,
       s.lagging, coalesce(s.ready, 0) AS ready, coalesce(s.leased, 0) AS leased, coalesce(s.waiting, 0) AS waiting,
-      coalesce(s.limited, 0) AS limited, coalesce(s.paused, 0) AS paused, s.stuck, s.retrying, s.full_partitions, n.lag,
-      coalesce(s.deliverable, 0) AS deliverable, s.running + coalesce(r.running, 0) AS running, coalesce(s.paused_lag, 0) AS paused_lag,
-      coalesce(s.leased_backlog, 0) AS leased_backlog, coalesce(s.waiting_jobs, 0) + coalesce(r.waiting, 0) AS waiting_jobs,
+      coalesce(s.limited, 0) AS limited, coalesce(s.paused, 0) AS paused, s.stuck, s.retrying, s.full_partitions, s.lag,
+      coalesce(s.deliverable, 0) AS deliverable, s.running, coalesce(s.paused_lag, 0) AS paused_lag,
+      coalesce(s.leased_backlog, 0) AS leased_backlog, coalesce(s.waiting_jobs, 0) AS waiting_jobs,
       coalesce(l.leases, 0) AS leases, coalesce(l.holders, 0) AS holders, coalesce(l.slow_batch, 0) AS slow_batch,
-      coalesce(o.skipped, u.appended - n.lag - n.consumed) AS skipped, n.consumed > 0 OR o.has_consumed IS TRUE AS has_consumed,
+      coalesce(o.skipped, u.appended - s.lag - n.consumed) AS skipped, n.consumed > 0 OR o.has_consumed IS TRUE AS has_consumed,
       (s.visible_at <= statement_timestamp() + make_interval(secs => greatest(q.lease_time, 60))) IS NOT TRUE AS is_put_off,
       greatest(s.delivered_at, c.delivered_at, o.delivered_at) AS delivered_at,
       s.oldest_at, s.deliverable_at, s.waiting_at, s.waiting_job_at, s.released_at,
@@ -189,26 +176,18 @@ CROSS JOIN LATERAL (
        FROM queen.log_partitions WHERE id BETWEEN s.job[3] AND s.job[3] ORDER BY id DESC LIMIT 1) AS oldest_job,
       (SELECT jsonb_build_object('began_at', to_timestamp(s.oldest_paused[1] / 1000.0), 'partition', name) FROM queen.log_partitions
        WHERE id BETWEEN s.oldest_paused[2] AND s.oldest_paused[2] ORDER BY id DESC LIMIT 1) AS oldest_paused,
-      CASE WHEN e.is_reusing THEN r.stored WHEN s.reusable > 0
-        THEN jsonb_build_object('jobs', s.reusable, 'running', s.reusable_running, 'waiting', s.reusable_waiting) END AS reusable,
       s.oldest_partitions, string_to_array(s.slowest, ',')::bigint[] AS slowest_partitions
     FROM sums s
     LEFT JOIN LATERAL (SELECT * FROM queen.group_stats WHERE group_id = s.group_id AND u.is_incremental OFFSET 0) o ON true
-    LEFT JOIN LATERAL (SELECT reusable AS stored, r.* FROM queen.group_stats, jsonb_to_record(reusable) AS r (jobs bigint, running bigint, waiting bigint)
-      WHERE group_id = s.group_id AND e.is_reusing AND s.jobs > 0 OFFSET 0) r ON true
     CROSS JOIN LATERAL jsonb_to_record((SELECT by_group FROM lease_totals) -> s.group_id::text) AS l (holders bigint, leases bigint, slow_batch bigint)
     CROSS JOIN LATERAL jsonb_to_record((SELECT by_group FROM cursor_totals) -> s.group_id::text) AS c (consumed bigint, delivered_at timestamptz)
-    CROSS JOIN LATERAL (SELECT s.lag + coalesce(r.jobs, 0) AS lag, coalesce(c.consumed, s.consumed, 0) - s.jobs - coalesce(r.jobs, 0) AS consumed) n),
+    CROSS JOIN LATERAL (SELECT coalesce(c.consumed, s.consumed, 0) - s.jobs AS consumed) n),
   worst AS MATERIALIZED (
-    SELECT id, max(lag) AS lag, max(lag - coalesce(reusable, 0)) AS read_lag, sum(running::int) AS running FROM pairs WHERE state IS NOT NULL GROUP BY id)
-  SELECT w.pending + CASE WHEN d.jobs > 0 THEN coalesce(m.reused_jobs, 0) ELSE 0 END AS pending,
-    w.processing + CASE WHEN e.is_reusing THEN g.reused_running ELSE 0 END AS processing,
-    w.leased_partitions, coalesce(m.reused_jobs, w.reusable) AS reused_jobs, w.unfinished_partitions,
-    d.*, g.consumed, g.leases, g.reusable, g.groups,
-    CASE WHEN w.unfinished_partitions <= $6 AND $6 > 0 THEN ARRAY (SELECT id FROM worst) END AS unfinished
+    SELECT id, max(lag) AS lag, sum(running::int) AS running FROM pairs WHERE state IS NOT NULL GROUP BY id)
+  SELECT w.*, d.*, g.*,
+    CASE WHEN w.unfinished_partitions <= $5 AND $5 > 0 THEN ARRAY (SELECT id FROM worst) END AS unfinished
   FROM (SELECT coalesce(sum(lag), 0)::bigint AS pending, coalesce(sum(least(running, lag)), 0)::bigint AS processing, count(*) AS unfinished_partitions,
-          count(*) FILTER (WHERE running > 0) AS leased_partitions, coalesce(sum(lag - read_lag), 0)::bigint AS reusable FROM worst) w,
+          count(*) FILTER (WHERE running > 0) AS leased_partitions FROM worst) w,
     (SELECT min(pending_at) AS oldest_pending_at, nullif(min(changes_at), 'infinity') AS changes_at, coalesce(sum(jobs), 0)::bigint AS jobs FROM details) d,
     (SELECT coalesce(sum(greatest(u.appended - lag - skipped, 0)), 0)::bigint AS consumed, coalesce(sum(leases), 0)::bigint AS leases,
-       coalesce(sum((reusable -> 'jobs')::bigint), 0)::bigint AS reusable, coalesce(max((reusable -> 'running')::bigint), 0) AS reused_running,
        coalesce(jsonb_agg(results), '[]')::text AS groups FROM results) g) result

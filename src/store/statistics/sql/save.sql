@@ -8,8 +8,8 @@ WITH counted AS MATERIALIZED (
   SELECT u.*, ($2::text[])[u.ordinality] AS groups, q.age FROM ROWS FROM (jsonb_to_recordset($1) AS (queue_id int, partitions bigint, appended bigint,
       evicted bigint, pending bigint, processing bigint, leases bigint, leased_partitions bigint, consumed bigint, dead_letters bigint,
       oldest_pending_at timestamptz, last_write_at timestamptz, at timestamptz,
-      changes bigint, edits bigint, cost bigint, due_at timestamptz, basis text, horizon bigint, full_pass_at timestamptz, reuse_until timestamptz,
-      reuse_after timestamptz, reused_jobs bigint)) WITH ORDINALITY u,
+      changes bigint, edits bigint, cost bigint, due_at timestamptz, basis text, horizon bigint, full_pass_at timestamptz, reuse_until timestamptz))
+    WITH ORDINALITY u,
     LATERAL (SELECT greatest(date_part('epoch', u.at - created_at), 1) AS age FROM queen.queues WHERE id = u.queue_id AND NOT fenced LIMIT 1) q),
 saved AS (
   INSERT INTO queen.stats AS s (queue_id, partitions, appended, evicted, pending, processing, leases, leased_partitions, consumed, dead_letters,
@@ -41,12 +41,13 @@ saved_groups AS (
     full_partitions, lag, deliverable, running, paused_lag, leased_backlog, waiting_jobs, leases, holders, slow_batch, skipped, has_consumed,
     is_put_off, delivered_at, oldest_at, deliverable_at, waiting_at, waiting_job_at, released_at, oldest_job, oldest_paused, reusable,
     oldest_partitions, slowest_partitions) = ROW (excluded.*))
-INSERT INTO queen.censuses AS m (queue_id, changes, edits, cost, due_at, counted_at, basis, horizon, unfinished, full_pass_at, reuse_until,
-  reuse_after, reused_jobs)
-SELECT queue_id, changes, edits, cost, due_at, at, basis, horizon, $3, full_pass_at, reuse_until, reuse_after, reused_jobs FROM newer ORDER BY queue_id
-ON CONFLICT (queue_id) DO UPDATE SET (cost, counted_at, basis, horizon, unfinished, full_pass_at, reuse_after, reused_jobs)
-  = (excluded.cost, excluded.counted_at, excluded.basis, excluded.horizon, excluded.unfinished, excluded.full_pass_at, excluded.reuse_after, excluded.reused_jobs),
+INSERT INTO queen.censuses AS m (queue_id, changes, edits, cost, due_at, counted_at, basis, horizon, unfinished, full_pass_at, reuse_until)
+SELECT queue_id, changes, edits, cost, due_at, at, basis, horizon, $3, full_pass_at, reuse_until FROM newer ORDER BY queue_id
+ON CONFLICT (queue_id) DO UPDATE SET (cost, counted_at, basis, horizon, unfinished, full_pass_at)
+  = (excluded.cost, excluded.counted_at, excluded.basis, excluded.horizon, excluded.unfinished, excluded.full_pass_at),
   is_deferred = false,
+  -- Release 0.8.0 also reuses counts of jobs, which this result has replaced.
+  (reuse_after, reused_jobs) = (NULL, NULL),
   -- A change that was marked during the census keeps the queue due, and if it was an edit, it has ended the reuse.
   due_at = CASE WHEN m.changes = excluded.changes THEN excluded.due_at ELSE excluded.counted_at END,
   reuse_until = CASE WHEN m.edits = excluded.edits THEN excluded.reuse_until END
