@@ -92,6 +92,12 @@ impl GroupTotals {
         self.leases == 0 && self.consumers.waiting == 0 && !is_served
     }
 
+    /// Whether retry delays explain the lag. A consumer that polls without waiting shows only by leaving no message ready.
+    fn is_held_by_retries(&self) -> bool {
+        let is_served = self.consumers.waiting > 0 || self.leases == 0 && self.deliverable_seconds < IDLE_SECONDS;
+        self.is_ordered && self.retrying > 0 && (self.retrying == self.lagging || is_served)
+    }
+
     /// Whether messages have waited for a minute behind the oldest job: in its partition or FIFO message group, or because
     /// no worker or slot has become free.
     fn is_held_by_job(&self, pops_are_paused: bool) -> bool {
@@ -141,8 +147,7 @@ impl GroupTotals {
             ("Pop maintenance is on, so the group receives no messages.".to_owned(), "Turn pop maintenance off.")
         } else if self.is_paused {
             ("The queue is paused, so the group receives no messages.".to_owned(), "Resume the queue.")
-        } else if self.is_ordered && self.retrying > 0 && (self.retrying == self.lagging || self.consumers.waiting > 0)
-        {
+        } else if self.is_held_by_retries() {
             let cause = format!("A retry delay is holding back {}.", counted(self.retrying, "partition"));
             (cause, "Fix the cause of the failures, and retry the messages from the group's page.")
         } else if let Some(higher) = higher_queue {

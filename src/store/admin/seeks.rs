@@ -13,6 +13,7 @@ use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
 use crate::store::catalog::columns::consumed;
 use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::catalog::positions::start_of;
+use crate::store::catalog::sought_groups::register_sought;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::unordered::changes::delete_abandoned;
 use crate::store::{Store, StoreError, Transaction, newest};
@@ -198,8 +199,12 @@ impl Store {
                     }
                 }
             }
+            let is_done = steps.is_empty() && held.is_empty() && last.is_none();
+            if is_done && partition.is_none() {
+                register_sought(&mut tx, group).await?;
+            }
             tx.commit().timed("commit of seek").await?;
-            if steps.is_empty() && held.is_empty() && last.is_none() {
+            if is_done {
                 break;
             }
             tx = self.pool.begin().timed("seek").await?;
@@ -303,8 +308,7 @@ pub(super) async fn page_after(tx: &mut Transaction, queue: QueueId, after: Opti
 /// Locks the consumer group's row against deletion and other seeks. Returns the group's id and the sequence number of
 /// its latest whole-queue seek.
 ///
-/// A missing group is created without a subscription mode. Its first pop sets the mode, and keeps the cursors that the
-/// seek wrote.
+/// A missing group is created without a subscription mode, which [`register_sought`] or the group's first pop sets.
 async fn lock_or_create_group(
     tx: &mut Transaction,
     queue: QueueId,

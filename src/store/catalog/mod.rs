@@ -10,4 +10,5 @@ pub mod positions;
 pub mod profile;
 pub mod queues;
 pub mod registrations;
+pub(in crate::store) mod sought_groups;
 pub mod subscriptions;

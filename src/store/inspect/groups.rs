@@ -108,6 +108,8 @@ pub struct GroupTotals {
     /// Like `lag_seconds`, but without the first message of an ordered partition if it is running or postponed, and
     /// without the partitions that are paused or work at their limit.
     pub waiting_seconds: i64,
+    /// How long the oldest message of a ready partition has waited for a consumer, or 0.
+    pub deliverable_seconds: i64,
     #[sqlx(json(nullable))]
     pub oldest_job: Option<OldestJob>,
     /// Whether the group has ever completed a message.
@@ -169,6 +171,8 @@ const TOTALS: &str = concat!(
     " AS lag_seconds, ",
     seconds_since!("s.waiting_at"),
     " AS waiting_seconds, ",
+    seconds_since!("s.deliverable_at"),
+    " AS deliverable_seconds, ",
     seconds_since!("s.waiting_job_at"),
     " AS waiting_job_seconds, ",
     seconds_since!("s.released_at"),

@@ -97,3 +97,34 @@ async fn a_large_backlog_is_judged_by_its_census_and_not_counted_for_a_request()
     let has = |words: &str| texts.iter().any(|text| text.contains(words));
     assert!(texts.len() == 2 && has("with 77 pending messages") && has("with 1 pending message"), "{texts:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_beside_a_paused_partition_is_not_blamed_on_missing_consumers() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "retryDelay": 3_600_000 })).await;
+    for partition in ["failing", "paused"] {
+        broker.push_ids("q", partition, numbered("m", 0..3)).await;
+    }
+    for status in ["completed", "failed"] {
+        broker
+            .ack("g", broker.pop(&Pop::partition("q", "failing").group("g").all().batch(1)).await.items(status))
+            .await;
+    }
+    broker.post("/api/v1/consumer-groups/g/queues/q/partitions/paused/pause", "{}").await.expect(200);
+    broker.db.age(600).await;
+    let texts = found(&broker, "group_lagging").await;
+    assert!(matches!(&texts[..], [text] if text.ends_with("A retry delay is holding back 1 partition.")), "{texts:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_from_a_seek_lags_in_newer_partitions_and_then_reads_them() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "older", ["skipped"]).await;
+    broker.post_json("/api/v1/consumer-groups/g/queues/q/seek", &json!({ "toEnd": true })).await.expect(200);
+    broker.push_ids("q", "newer", ["a", "b"]).await;
+    broker.db.age(600).await;
+    let group = broker.get("/api/v1/consumer-groups").await.json()[0].take();
+    assert!(group["totalLag"] == 2 && group["maxTimeLag"].as_i64() >= Some(600), "{group}");
+    // The first pop still chooses conflation.
+    assert_eq!(broker.pop(&Pop::queue("q").group("g").set("conflation", true).batch(10)).await.ids(), ["b"]);
+}

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{GROUP, beginning, drain, end, group_path, seek};
+use super::{GROUP, beginning, drain, end, group_path, seek, seek_partition};
 use crate::harness::{Client, Pop, TestBroker, numbered};
 
 /// The listing, and nothing kept of it for the next one: an answer that took long (on a busy machine) is kept for four times
@@ -68,8 +68,8 @@ async fn a_row_has_the_keys_of_the_table() {
 async fn the_state_follows_lag_and_consumption() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", numbered("m", 0..4)).await;
-    // A cursor that was sought and never consumed; registered by nobody.
-    seek(&broker, "dead", "q", beginning()).await;
+    // A cursor that was sought and never consumed; a seek of one partition registers no group.
+    seek_partition(&broker, "dead", "q", "p", beginning()).await;
     let row = group_on(&broker, "dead", "q").await;
     assert_eq!((&row["state"], &row["totalLag"]), (&json!("Dead"), &json!(4)));
     assert_eq!(

@@ -221,9 +221,11 @@ async fn a_group_that_never_popped_starts_where_the_seek_put_it() {
     assert_eq!(seek(&broker, "early", "q", end()).await, 2);
     assert_eq!(seek(&broker, "late", "q", beginning()).await, 2);
     seek_partition(&broker, "one", "q", "a", end()).await;
-    let modes: Vec<Option<String>> =
-        sqlx::query_scalar("SELECT mode FROM queen.consumer_groups").fetch_all(&broker.db.pool).await.unwrap();
-    assert_eq!(modes, [None, None, None], "not registered");
+    let modes: Vec<Option<String>> = sqlx::query_scalar("SELECT mode FROM queen.consumer_groups ORDER BY id")
+        .fetch_all(&broker.db.pool)
+        .await
+        .unwrap();
+    assert_eq!(Vec::from_iter(modes.iter().map(Option::as_deref)), [Some("all"), Some("all"), None]);
     assert!(broker.pop(&Pop::queue("q").group("early").all().batch(10)).await.is_empty(), "mode all does not move it");
     let mut ids = broker.pop(&Pop::queue("q").group("late").batch(10).partitions(10)).await.ids().join(" ");
     if ids == "b0 a0" {

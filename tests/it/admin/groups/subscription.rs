@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{GROUP, drain, group_path, seek};
+use super::{GROUP, drain, group_path, seek_partition};
 use crate::harness::{Client, Pop, TestBroker};
 
 async fn subscribe(client: &Client, group: &str, at: &str) -> i64 {
@@ -26,9 +26,13 @@ async fn every_registration_of_the_group_is_counted() {
         drain(&broker, queue, GROUP).await;
     }
     broker.push_ids("q3", "p", ["m"]).await;
-    seek(&broker, GROUP, "q3", super::end()).await;
+    seek_partition(&broker, GROUP, "q3", "p", super::end()).await;
     drain(&broker, "q1", "other").await;
-    assert_eq!(subscribe(&broker, GROUP, "2026-08-04 10:00:00+02").await, 2, "a seek registers nothing");
+    assert_eq!(
+        subscribe(&broker, GROUP, "2026-08-04 10:00:00+02").await,
+        2,
+        "a seek of one partition registers nothing"
+    );
     let rows: Vec<(String, Option<String>)> = sqlx::query_as(
         "SELECT q.name, to_char(g.subscribed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS') \
          FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.name = 'g' ORDER BY 1",
