@@ -3,12 +3,15 @@
 
 use std::sync::Arc;
 
+use uuid::Uuid;
+
 use super::{Console, QUERY_WAIT};
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::messages::{ListedMessage, MessageFilter};
 use crate::broker::inspect::push_order::{self, Stored};
 use crate::broker::inspect::search::{Resume, Search};
 use crate::broker::messages::headers::{Headers, original_transaction_id};
+use crate::ids::TenantId;
 use crate::store::inspect::messages::GroupFailure;
 
 /// Payloads are truncated to this many bytes.
@@ -44,6 +47,18 @@ impl Console {
     /// Returns the newest dead letter of each consumer group that has one for this message.
     pub async fn failures(&self, message: &ListedMessage) -> BrokerResult<Vec<GroupFailure>> {
         Ok(self.store.group_failures(&self.inspection.encryption, message.place.partition, message.offset).await?)
+    }
+
+    /// Returns the message's dead letter with this id, or without an id its newest.
+    pub async fn failure(
+        &self,
+        tenant: TenantId,
+        message: &ListedMessage,
+        transaction: &str,
+        id: Option<Uuid>,
+    ) -> BrokerResult<Option<GroupFailure>> {
+        let address = (message.place.partition, transaction);
+        Ok(self.store.group_failure(&self.inspection.encryption, tenant, address, id).await?)
     }
 
     /// Lists the newest messages that match the filter.

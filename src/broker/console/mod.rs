@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use uuid::Uuid;
 
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::result_cache::ResultCache;
@@ -35,7 +36,7 @@ use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
 use crate::store::admin::seeks::SeekTo;
 pub use crate::store::catalog::queues::QueueOptions;
-pub use crate::store::inspect::console::{GroupPosition, QueueAtMinute, QueueOrder, RankedQueue};
+pub use crate::store::inspect::console::{GroupPosition, LetterName, QueueAtMinute, QueueOrder, RankedQueue};
 pub use crate::store::inspect::messages::GroupFailure;
 pub use crate::store::inspect::state::{FeaturesInUse, Tallied, Tally};
 use crate::store::streams::queries::QuerySummary;
@@ -298,6 +299,11 @@ impl Console {
         let (letters, asked) = (self.dead_letters.clone(), choice.clone());
         let find = async move { letters.page_of(&asked, limit, offset).await };
         self.caches.letters.get_or_refresh(&(choice.clone(), limit, offset), QUERY_WAIT, find).await
+    }
+
+    /// Returns the names of those of these dead letters that exist.
+    pub async fn letter_names(&self, tenant: TenantId, ids: &[Uuid]) -> BrokerResult<Vec<LetterName>> {
+        if ids.is_empty() { Ok(Vec::new()) } else { Ok(self.store.letter_names(tenant, ids).await?) }
     }
 
     /// Clears the cached results once for a change that a background job, on any broker, has completed at this time.

@@ -106,11 +106,11 @@ impl DeadLetters {
         Ok(lines)
     }
 
-    /// Deletes the dead letters with these ids, ignoring ids that no longer exist.
-    pub async fn delete_each(&self, tenant: TenantId, ids: &[Uuid]) -> BrokerResult<()> {
+    /// Deletes the dead letters with these ids, and returns how many of them existed.
+    pub async fn delete_each(&self, tenant: TenantId, ids: &[Uuid]) -> BrokerResult<usize> {
         let queues = self.store.delete_dead_letters(tenant, ids).await?;
         queues.iter().for_each(|queue| self.activity.edited(*queue));
-        Ok(())
+        Ok(queues.len())
     }
 }
 

@@ -6,7 +6,7 @@
 
 mod family;
 mod keys;
-mod payload_routes;
+pub mod payloads;
 mod published_keys;
 pub mod refusal;
 mod role_claim;
@@ -39,7 +39,7 @@ use crate::supervisor::Supervisor;
 use published_keys::PublishedKeys;
 use refusal::Refusal;
 use tenants::Tenants;
-use token::{Binding, Roles, Token};
+use token::{Binding, Token};
 use verifier::Verifier;
 
 /// The range of the random delay for a request that exceeds a tenant's limit. Without a delay, immediate retries would
@@ -243,19 +243,6 @@ impl Guard {
     /// Whether a claim in the token determines the tenant.
     pub fn binds_tenants(&self) -> bool {
         self.tenants.are_bound()
-    }
-
-    /// Whether the console shows payloads to a user with these roles.
-    pub fn shows_payloads(&self, roles: Roles) -> bool {
-        let is_for_readers = self.payload_readers == Some(PayloadReaders::ReadOnly);
-        roles.allow(if is_for_readers { Access::ReadOnly } else { Access::ReadWrite })
-    }
-
-    /// Whether the API's route at `path` shows application data that `--console-payloads` keeps from these roles.
-    fn withholds(&self, path: &str, roles: Roles) -> bool {
-        self.payload_readers == Some(PayloadReaders::ReadWrite)
-            && !roles.allow(Access::ReadWrite)
-            && payload_routes::shows_application_data(path)
     }
 
     /// Whether a browser is requesting a console page, so that a rejection should be HTML instead of JSON.

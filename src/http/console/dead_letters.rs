@@ -18,6 +18,7 @@ use super::page::Page;
 use super::problems::group_name;
 use super::queues::{choice, page_offset};
 use super::text::{count, counted, curl, link, moment, search_box};
+use crate::broker::console::LetterName;
 use crate::broker::dead_letters::bulk::{JobAction, JobSpec};
 use crate::broker::dead_letters::causes::{Cause, LetterSelection, SAMPLE};
 use crate::broker::error::BrokerError;
@@ -43,6 +44,8 @@ pub const ROUTES: &[Route] = &[
 const CLOCK_TOLERANCE: TimeDelta = TimeDelta::minutes(5);
 /// For each error message in the list, the page names at most this many (queue, consumer group) pairs.
 const SOURCES_MAX: usize = 2;
+/// The page names at most this many ticked dead letters.
+const NAMES_MAX: usize = 1_000;
 const PERIODS: [(&str, &str, i64); 4] =
     [("", "Any time", 0), ("1h", "Last hour", 1), ("24h", "Last 24 hours", 24), ("7d", "Last 7 days", 168)];
 
@@ -99,6 +102,11 @@ impl Selection {
         let Some(&(.., hours)) = PERIODS.iter().find(|(name, ..)| *name == since) else {
             return Err(ApiError::BadRequest(format!("since must be 1h, 24h or 7d, got {since:?}")));
         };
+        // A filter by error message would reveal that message piece by piece. A role that may replay or delete sees errors.
+        let (text, causes) = match visitor.rights.sees_payloads {
+            true => (query.name("text")?.unwrap_or_default().to_owned(), every(raw, "cause")?),
+            false => Default::default(),
+        };
         // Round down to the minute, so that repeated page loads run the same query and can use its cached result.
         let now = Utc::now().duration_trunc(TimeDelta::minutes(1)).unwrap_or_default();
         let to = query.name("to")?.unwrap_or_default().trim();
@@ -116,8 +124,8 @@ impl Selection {
                 partition: query.name("partition")?.map(str::to_owned),
                 since: (hours > 0).then(|| now - TimeDelta::hours(hours)),
                 before: None,
-                text: query.name("text")?.unwrap_or_default().to_owned(),
-                causes: every(raw, "cause")?,
+                text,
+                causes,
             },
             since: since.to_owned(),
             to: to.to_owned(),
@@ -170,9 +178,21 @@ impl Selection {
         Ok(sum(&state.broker()?.dead_letters().causes(&self.counted()).await?) > shown)
     }
 
-    /// Returns the address of the list that starts at the index `from`, without the ticked dead letters.
+    async fn names(&self, state: &AppState) -> PageResult<Vec<LetterName>> {
+        let ids = self.letters.get(..NAMES_MAX).unwrap_or(&self.letters);
+        Ok(state.broker()?.console().letter_names(self.choice.tenant, ids).await?)
+    }
+
+    /// Whether the queue to replay into does not exist. A replay would create it, and hide the messages there.
+    async fn lacks_destination(&self, state: &AppState, visitor: &Visitor) -> PageResult<bool> {
+        Ok(!self.to.is_empty() && state.broker()?.console().queue(visitor.caller.queue(&self.to)).await?.is_none())
+    }
+
+    /// Returns the address of the list that starts at the index `from`. It keeps the ticks, because the selection is wider
+    /// without them.
     fn address(&self, from: i64) -> String {
         let from = if from > 0 { from.to_string() } else { String::new() };
+        let letters: Vec<String> = self.letters.iter().map(Uuid::to_string).collect();
         let mut fields = vec![
             ("text", self.choice.text.as_str()),
             ("queue", self.choice.queue.as_deref().unwrap_or_default()),
@@ -184,6 +204,7 @@ impl Selection {
             ("from", from.as_str()),
         ];
         fields.extend(self.choice.causes.iter().map(|key| ("cause", key.as_str())));
+        fields.extend(letters.iter().map(|id| ("letter", id.as_str())));
         link("dead-letters", &fields)
     }
 
@@ -195,7 +216,7 @@ impl Selection {
             ("consumerGroup", self.choice.group.as_deref()),
             ("partition", self.choice.partition.as_deref()),
             ("text", Some(self.choice.text.as_str()).filter(|text| !text.is_empty())),
-            ("toQueue", Some(self.to.as_str()).filter(|to| !to.is_empty())),
+            ("toQueue", Some(self.to.as_str()).filter(|to| !to.is_empty() && action == JobAction::Replay)),
         ] {
             if let Some(value) = value {
                 body[name] = value.into();
@@ -233,6 +254,7 @@ impl Selection {
             @for letter in &self.letters { input type="hidden" name="letter" value=(letter) form=(form); }
             @if let Some(cutoff) = limit.cutoff { input type="hidden" name="cutoff" value=(exact_time(cutoff)) form=(form); }
             @if let Some(shown) = limit.shown { input type="hidden" name="shown" value=(shown) form=(form); }
+            input type="hidden" name="from" value=(self.from) form=(form);
             input type="hidden" name="text" value=(self.choice.text) form=(form);
             input type="hidden" name="since" value=(self.since) form=(form);
             input type="hidden" name="to" value=(self.to) form=(form);
@@ -264,6 +286,10 @@ pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
         let why = html! { p.note role="alert" { span.state.bad { "Dead letters cannot be replayed while push maintenance is on." } } };
         return page(&state, &visitor, &selection, why).await.map(nothing_done);
     }
+    if selection.lacks_destination(&state, &visitor).await? {
+        let why = html! { p.note role="alert" { span.state.bad { "Nothing was replayed, because queue " (selection.to) " does not exist." } } };
+        return page(&state, &visitor, &selection, why).await.map(nothing_done);
+    }
     if selection.has_grown(&state).await? {
         state.broker()?.console().forget();
         let why = html! { p.note role="alert" { span.state.warn { "Nothing was replayed, because more dead letters match now. Check the new count." } } };
@@ -279,15 +305,17 @@ pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     if !is_sure || selection.has_grown(&state).await? {
         let tally = selection.recount(&state).await?;
         let amount = format!("{}{}", tally.bound(), counted(tally.letters, "dead letter"));
+        let names = selection.names(&state).await?;
         let question = html! {
             form.outcome #outcome method="post" action="delete-letters" {
                 h2 { "Permanently delete " (amount) (preview::scope(&selection)) "?" }
                 @if is_sure { p.state.warn role="alert" { "Nothing was deleted, because more dead letters match now." } }
+                @if !names.is_empty() { ul.names { @for name in &names { li { (letters::name(name)) } } } }
                 p { "Deleting dead letters cannot be undone. Retention may already have removed the original messages from the queue." }
                 @if tally.limit.shown.is_none() { p { "This count covers only the newest " (count(SAMPLE)) " dead letters. Older dead letters that match your selection are also deleted." } }
                 (selection.hidden("outcome", tally.limit))
                 div { (curl("deletion", &visitor.endpoint, "POST", "api/v1/dlq/delete", Some(&selection.body(JobAction::Delete, tally.limit)))) }
-                div.acts { button.go name="sure" value="1" { "Delete " (amount) } a href=(selection.address(0)) { "Cancel" } }
+                div.acts { button.go name="sure" value="1" { "Delete " (amount) } a href=(selection.address(selection.from)) { "Cancel" } }
             }
         };
         return page(&state, &visitor, &selection, question).await.map(nothing_done);
@@ -334,7 +362,9 @@ async fn begin(state: &AppState, visitor: &Visitor, selection: &Selection, actio
     let cleared = Selection {
         choice: selection.without_causes(),
         letters: Vec::new(),
+        to: String::new(),
         only_failed_group: true,
+        from: 0,
         ..selection.clone()
     };
     page(state, visitor, &cleared, html! {}).await
@@ -366,8 +396,10 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         .collect();
     queues.sort_unstable();
     queues.dedup();
+    // A visitor who may not see the causes gets the list of all dead letters.
+    let sees_causes = visitor.rights.sees_payloads;
     let picked: Vec<&Cause> =
-        causes.iter().filter(|cause| selection.has(cause) || selection.is_whole_partition()).collect();
+        causes.iter().filter(|cause| selection.has(cause) || selection.is_whole_partition() || !sees_causes).collect();
     let lines = if picked.is_empty() {
         Some(Vec::new())
     } else {
@@ -379,31 +411,23 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let is_sample = sample.as_ref().map_or(total.unwrap_or(0), |causes| sum(causes.iter())) >= SAMPLE;
     let tally = (!picked.is_empty()).then(|| selection.tally(&picked, is_sample));
     let is_unlisted = |key: &&String| is_loaded && causes.iter().all(|cause| cause.key != **key);
-    let group =
-        selection.choice.group.as_deref().map(|name| if name == QUEUE_MODE_GROUP { DEFAULT_GROUP_LABEL } else { name });
-    let mut options = vec![("", "All queues")];
-    options.extend(queues.iter().map(|queue| (queue.as_str(), queue.as_str())));
+    let lacks_destination = selection.lacks_destination(state, visitor).await?;
     let body = html! {
         (notice)
         (letter_jobs::list(&jobs, visitor.rights.may("cancel-job")))
         form.split data-state method="get" action="dead-letters" {
             div.table {
-                div.filters {
-                    span.find { (search_box(&selection.choice.text, "Filter by error message")) }
-                    (choice("queue", "Queue", selection.choice.queue.as_deref().unwrap_or_default(), &options))
-                    input type="text" name="group" value=[group] placeholder="Consumer group" aria-label="Consumer group";
-                    input type="text" name="partition" value=[&selection.choice.partition] placeholder="Partition" aria-label="Partition";
-                    (choice("since", "Time range", &selection.since, &PERIODS.map(|(value, shown, _)| (value, shown))))
-                    noscript { button { "Apply filters" } }
-                }
-                table {
-                    thead { tr {
-                        th { input type="checkbox" data-all aria-label="Select all listed causes"; }
-                        th.fill { "Cause" } th.r2 { "Last 24 h" } th.n.r2 { "Last failure" } th.n { "Messages" }
-                    } }
-                    tbody #causes data-live {
-                        @for cause in causes.iter() { (row(cause, selection.has(cause))) }
-                        @for key in selection.choice.causes.iter().filter(is_unlisted) { (letters::unlisted("cause", key, "has no dead letters that match the filters")) }
+                (filters(selection, &queues, sees_causes))
+                @if sees_causes {
+                    table {
+                        thead { tr {
+                            th { input type="checkbox" data-all aria-label="Select all listed causes"; }
+                            th.fill { "Cause" } th.r2 { "Last 24 h" } th.n.r2 { "Last failure" } th.n { "Messages" }
+                        } }
+                        tbody #causes data-live {
+                            @for cause in causes.iter() { (row(cause, selection.has(cause))) }
+                            @for key in selection.choice.causes.iter().filter(is_unlisted) { (letters::unlisted("cause", key, None, "has no dead letters that match the filters")) }
+                        }
                     }
                 }
                 p.more #seen data-live {
@@ -415,19 +439,20 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                             a href=(link("messages", &[("text", &selection.choice.text), ("queue", selection.choice.queue.as_deref().unwrap_or_default()), ("since", "all")])) { "Search payloads instead" }
                         }
                     }
+                    @else if !sees_causes { "Your role cannot view error messages, so the dead letters are not grouped or filtered by them." }
                     @else {
                         (counted(causes.len() as i64, "cause")) ". Error messages that differ only in numbers, ids or dates are grouped as one cause."
                         @if is_sample { " The counts cover only the newest " (count(SAMPLE)) " dead letters, but replaying or deleting also affects older ones that match." }
                     }
                 }
-                (letters::list(state, selection, lines.as_deref().filter(|_| is_loaded))?)
+                (letters::list(state, visitor, selection, lines.as_deref().filter(|_| is_loaded)).await?)
             }
             aside.panel #act {
-                div #plan data-live { (preview::plan(state, visitor, selection, &picked, tally.as_ref()).await?) }
+                div #plan data-live { (preview::plan(state, visitor, selection, &picked, tally.as_ref(), lacks_destination).await?) }
                 label { input type="radio" name="onlyFailedGroup" value="true" checked[selection.only_failed_group]; "Only for the consumer group that failed" }
                 label { input type="radio" name="onlyFailedGroup" value="false" checked[!selection.only_failed_group]; "For all consumer groups" }
                 label { "Replay into queue " input type="text" name="to" value=(selection.to) placeholder="Original queue" aria-label="Replay into queue"; }
-                div #acts data-live { @if let Some(tally) = &tally { (action_buttons(visitor, selection, tally)) } }
+                div #acts data-live { @if let Some(tally) = &tally { (action_buttons(visitor, selection, tally, lacks_destination)) } }
             }
         }
         // The Replay and Delete buttons submit this separate form, which holds exactly the previewed selection. It also
@@ -435,6 +460,23 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         form #planned hidden {}
     };
     Page::new(Tab::DeadLetters, title, body).show(state, visitor).await
+}
+
+fn filters(selection: &Selection, queues: &[String], sees_causes: bool) -> Html {
+    let group =
+        selection.choice.group.as_deref().map(|name| if name == QUEUE_MODE_GROUP { DEFAULT_GROUP_LABEL } else { name });
+    let mut options = vec![("", "All queues")];
+    options.extend(queues.iter().map(|queue| (queue.as_str(), queue.as_str())));
+    html! {
+        div.filters {
+            @if sees_causes { span.find { (search_box(&selection.choice.text, "Filter by error message")) } }
+            (choice("queue", "Queue", selection.choice.queue.as_deref().unwrap_or_default(), &options))
+            input type="text" name="group" value=[group] placeholder="Consumer group" aria-label="Consumer group";
+            input type="text" name="partition" value=[&selection.choice.partition] placeholder="Partition" aria-label="Partition";
+            (choice("since", "Time range", &selection.since, &PERIODS.map(|(value, shown, _)| (value, shown))))
+            noscript { button { "Apply filters" } }
+        }
+    }
 }
 
 fn row(cause: &Cause, is_picked: bool) -> Html {
@@ -463,12 +505,12 @@ fn row(cause: &Cause, is_picked: bool) -> Html {
     }
 }
 
-fn action_buttons(visitor: &Visitor, selection: &Selection, tally: &Tally) -> Html {
+fn action_buttons(visitor: &Visitor, selection: &Selection, tally: &Tally, lacks_destination: bool) -> Html {
     let amount = format!("{}{}", tally.bound(), count(tally.letters));
     html! {
         div.acts {
             (selection.hidden("planned", tally.limit))
-            @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" { "Replay " (amount) } }
+            @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" disabled[lacks_destination] { "Replay " (amount) } }
             @if visitor.rights.may("delete-letters") { button form="planned" formmethod="post" formaction="delete-letters" { "Delete " (amount) "…" } }
         }
         (curl("line", &visitor.endpoint, "POST", "api/v1/dlq/replay", Some(&selection.body(JobAction::Replay, tally.limit))))

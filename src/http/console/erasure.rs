@@ -67,7 +67,15 @@ async fn empty_queue(state: AppState, visitor: Visitor, body: CommandBody) -> Pa
 
 async fn erase_partition(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let form = submitted(&body)?;
-    submit(&state, &visitor, &form, Extent::Partition(required(&form, "partition")?)).await
+    let (queue, mut name) = (visitor.caller.queue(required(&form, "queue")?), required(&form, "partition")?);
+    // Spaces around a name usually come from pasting, but can be part of it. A confirmation has the name of its question.
+    if form.text("sure").is_none() && name != name.trim() && !name.trim().is_empty() {
+        let exact = state.broker()?.eraser().preview(queue, Extent::Partition(name)).await?;
+        if exact.is_some_and(|exact| exact.counts.partitions == 0 && counts_of(&exact) == [0; 3]) {
+            name = name.trim();
+        }
+    }
+    submit(&state, &visitor, &form, Extent::Partition(name)).await
 }
 
 async fn remove_message(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {

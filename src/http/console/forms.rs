@@ -22,9 +22,9 @@ pub fn outcome(state: State, text: &Html) -> Html {
     html! { p.note.outcome #outcome role="status" { span class={ "state " (state.into_str()) } { (text) } } }
 }
 
-/// A hidden field with the counts that a question or button names, for [`has_grown`].
-pub fn shown_counts(counts: &[i64]) -> Html {
-    html! { input type="hidden" name="shown" value=(counts.iter().map(i64::to_string).collect::<Vec<_>>().join(",")); }
+/// A hidden field with the counts that a question or button names, for [`has_grown`]. `form` is needed outside the form.
+pub fn shown_counts(counts: &[i64], form: Option<&str>) -> Html {
+    html! { input type="hidden" name="shown" value=(counts.iter().map(i64::to_string).collect::<Vec<_>>().join(",")) form=[form]; }
 }
 
 /// Whether one of the current `counts` is larger than in the form's [`shown_counts`].
@@ -47,7 +47,7 @@ pub fn question_limit(form: &Query, counts: &[i64]) -> Html {
         @if has_grown(form, counts) {
             p.state.warn role="alert" { "Nothing was deleted, because more has arrived since the question. If you confirm now, whatever else arrives until then is deleted too." }
         } @else {
-            (shown_counts(counts))
+            (shown_counts(counts, None))
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The page `/console/group`: the lag and leases of one consumer group on one queue, and the form that previews and
 //! runs a seek.
 
+mod seek;
+
 use chrono::{DateTime, Datelike, DurationRound, FixedOffset, TimeDelta, Utc};
 use maud::{Html, html};
-use serde_json::json;
 
 use super::delete_button::Deletion;
 use super::forms::{outcome, required, submitted};
@@ -13,24 +14,21 @@ use super::page::{Page, not_found};
 use super::problems::{self, group_name, state_of};
 use super::queue::{partition_table, wait_notes};
 use super::switches;
-use super::text::{
-    LAG_MEANING, State as Health, count, counted, curl, duration, escaped, known, link, moment, search_box, time,
-};
+use super::text::{LAG_MEANING, State as Health, count, duration, known, link, moment, search_box};
 use super::trends::Trend;
 use crate::broker::admin::groups::{PartitionSwitch, SeekTo, Switched, Unread};
 use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::catalog::queues::Queue;
-use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
 use crate::broker::inspect::groups::{GroupTotals, PartitionStates};
 use crate::broker::jobs::JobState;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
-use crate::http::request::extract::{Query, time_of};
+use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 use crate::input::time::{Context, parse_in};
+use seek::{plan, seek, seek_form};
 
 pub const ROUTES: &[Route] = &[
     route!(get "/console/group" ReadOnly Tenant "Show a consumer group" => show).page(),
@@ -41,15 +39,6 @@ pub const ROUTES: &[Route] = &[
 ];
 
 const PARTITIONS_MAX: i64 = 50;
-/// The positions that the seek form offers, as pairs of the query parameter `to` and the label shown to the user.
-const DESTINATIONS: [(&str, &str); 6] = [
-    ("1h", "1 hour ago"),
-    ("24h", "24 hours ago"),
-    ("start", "The oldest retained message"),
-    ("end", "The end (skip all pending messages)"),
-    ("time", "A specific time"),
-    ("offset", "A specific offset"),
-];
 
 /// The state of the page, read from the query string or a submitted form.
 struct Selection {
@@ -136,40 +125,6 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
     page(&state, &visitor, &selection, html! {}).await
 }
 
-pub async fn seek(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
-    let query = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
-    let selection = Selection::read(&query)?;
-    let to = match query.text("timestamp") {
-        Some(text) => SeekTo::Timestamp(time_of("timestamp", text)?),
-        None if query.text("toEnd") == Some("true") => SeekTo::End,
-        None => {
-            let why = "Choose the position that the consumer group should seek to.";
-            SeekTo::Offset(query.integer("toOffset")?.ok_or_else(|| ApiError::BadRequest(why.to_owned()))?.into())
-        }
-    };
-    let broker = state.broker()?;
-    let queue = visitor.caller.queue(&selection.queue);
-    if !broker.group_admin().exists(&selection.group, queue).await? {
-        return group_not_found(&state, &visitor, &selection.queue, &selection.group).await;
-    }
-    let moved =
-        broker.group_admin().seek(&selection.group, queue, selection.partition(), to, selection.unread(to)).await?;
-    broker.console().forget();
-    let notice = html! {
-        p.note.outcome #outcome role="status" {
-            @match moved {
-                Some(sought) => span.state.ok {
-                    "Moved the consumer group to " (goal(to)) " on " (counted(sought.partitions, "partition")) ". "
-                    @if sought.skipped > 0 { "Skipped " (counted(sought.skipped, "unread message")) "." } @else { "No unread message was skipped." }
-                },
-                None => span.state.bad { "The consumer group was not moved, because the partition does not exist." },
-            }
-        }
-    };
-    // Reset the seek form, so that the page does not offer to repeat the seek that just ran.
-    page(&state, &visitor, &Selection { goal: String::new(), skips: false, ..selection }, notice).await
-}
-
 pub async fn switch(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let form = submitted(&body)?;
     let selection = Selection::read(&form)?;
@@ -219,15 +174,6 @@ pub async fn change_jobs(state: AppState, visitor: Visitor, body: CommandBody) -
     let selection = Selection::read(&form)?;
     let notice = group_jobs::apply(&state, &visitor, &form).await?;
     page(&state, &visitor, &selection, notice).await
-}
-
-fn goal(to: SeekTo) -> Html {
-    match to {
-        SeekTo::End => html! { "the end" },
-        SeekTo::Offset(offset) => html! { "offset " (count(offset.0)) },
-        SeekTo::Timestamp(at) if at == DateTime::UNIX_EPOCH => html! { "the oldest retained message" },
-        SeekTo::Timestamp(at) => time(at, "exact"),
-    }
 }
 
 pub async fn group_not_found(state: &AppState, visitor: &Visitor, queue: &str, group: &str) -> PageResult {
@@ -345,94 +291,10 @@ fn states(partitions: PartitionStates) -> String {
     if parts.is_empty() { "none behind".to_owned() } else { parts.join(", ") }
 }
 
-fn seek_form(selection: &Selection) -> Html {
-    html! {
-        h2 { "Seek: move this consumer group to" }
-        fieldset {
-            legend.said { "New position" }
-            @for (value, shown) in DESTINATIONS {
-                label {
-                    input type="radio" name="to" value=(value) checked[selection.goal == value];
-                    " " (shown)
-                    @if value == "offset" {
-                        " " input type="number" name="offset" value=[selection.offset] min="0" data-means="offset" aria-label="Offset";
-                    }
-                    @if value == "time" {
-                        " " input type="datetime-local" name="at" value=(selection.at) step="1" data-means="time" aria-label="Time";
-                        input type="hidden" name="zone" value=(selection.zone) data-zone;
-                    }
-                }
-            }
-            label { "Limit to partition " input type="text" name="partition" value=(selection.partition) placeholder="All partitions" aria-label="Limit to partition"; }
-            label { input type="checkbox" name="skip" value="true" checked[selection.skips]; " Also skip the unread messages before this position" }
-        }
-        noscript { button { "Preview the seek" } }
-    }
-}
-
-/// The preview of the selected seek, and the button that runs it.
-async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> PageResult<Html> {
-    let Some(to) = selection.to() else {
-        let needs_time = selection.goal == "time";
-        return Ok(html! {
-            p.dim { @if needs_time { "Enter the time to seek to." } @else if selection.goal == "offset" { "Enter the offset to seek to." } @else { "Choose a position to preview how many messages would be redelivered or skipped." } }
-        });
-    };
-    let queue = visitor.caller.queue(&selection.queue);
-    let Some(found) =
-        state.broker()?.console().preview_seek_cached(&selection.group, queue, selection.partition(), to).await?
-    else {
-        return Ok(html! { p.dim data-soon { "Counting the messages that this seek affects…" } });
-    };
-    let only_rewinds = selection.unread(to) == Unread::Keep;
-    let Some(SeekPreview { partitions, again, skipped, unread, leases, is_cut, .. }) =
-        found.map(|found| found.with(selection.unread(to)))
-    else {
-        return Ok(html! { p { span.state.bad { "This queue has no partition with that name." } } });
-    };
-    let (field, value, mut body) = match to {
-        SeekTo::End => ("toEnd", "true".to_owned(), json!({"toEnd": true})),
-        SeekTo::Timestamp(at) => ("timestamp", instant(at), json!({"timestamp": instant(at)})),
-        SeekTo::Offset(offset) => ("toOffset", offset.to_string(), json!({"offset": offset.0})),
-    };
-    if only_rewinds {
-        body["rewindOnly"] = true.into();
-    }
-    let (group, queue) = (escaped(&selection.group), escaped(&selection.queue));
-    let path = match selection.partition() {
-        Some(partition) => {
-            format!("api/v1/consumer-groups/{group}/queues/{queue}/partitions/{}/seek", escaped(partition))
-        }
-        None => format!("api/v1/consumer-groups/{group}/queues/{queue}/seek"),
-    };
-    Ok(html! {
-        ul {
-            li { "The consumer group will move to " (goal(to)) " on " @if is_cut { "more than " } (counted(partitions, "partition")) "." }
-            @if again > 0 { li { b { (counted(again, "message")) } " will be delivered again." } }
-            @if skipped > 0 { li { b { (counted(skipped, "message")) } " that the group has not acknowledged will be skipped." } }
-            @if unread > 0 { li { "The group keeps " (counted(unread, "unread message")) " before this position, because this seek only moves backwards." } }
-            @if again == 0 && skipped == 0 && unread == 0 { li { "The group is already at this position, so no messages will be redelivered or skipped." } }
-            @if leases > 0 { li { (counted(leases, "active lease")) " will be released. Acks for messages that are still being processed will be rejected." } }
-            li { "Other consumer groups are not affected." }
-        }
-        @if visitor.rights.may("seek") {
-            div.acts {
-                @for (key, text) in [("queue", &selection.queue), ("name", &selection.group), ("partition", &selection.partition), ("text", &selection.text), ("range", &selection.range)] {
-                    input type="hidden" name=(key) value=(text) form="planned";
-                }
-                @if selection.skips { input type="hidden" name="skip" value="true" form="planned"; }
-                button.go form="planned" formmethod="post" formaction="seek" name=(field) value=(value) {
-                    "Seek" @if again > 0 { " and redeliver " (counted(again, "message")) } @else if skipped > 0 { " and skip " (counted(skipped, "message")) }
-                }
-            }
-        }
-        div { (curl("line", &visitor.endpoint, "POST", &path, Some(&body.to_string()))) }
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::json::instant;
 
     #[test]
     fn a_time_is_read_in_the_browsers_zone() {

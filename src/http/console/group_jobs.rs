@@ -121,7 +121,7 @@ fn row(visitor: &Visitor, queue: &str, listed: &ListedJob, ids: IdSpace) -> Html
 pub fn details(visitor: &Visitor, queue: &str, job: &Job) -> Html {
     html! {
         p { (summary(job)) "." }
-        @if let Some(error) = &job.last_error { p { "Last error: " (visitor.rights.payload(|| html! { code { (error) } })) } }
+        @if let Some(error) = &job.last_error { p { "Last error: " (visitor.rights.error(error)) } }
         (buttons(visitor, queue, job))
     }
 }
@@ -161,7 +161,7 @@ fn buttons_for_all(queue: &str, group: &str, state: JobState, page: &JobPage) ->
                 "Dead letters can be replayed later. Other consumer groups are not affected."
             }
             (form_for_all(queue, group, state, &html! {
-                @if page.total <= Console::JOBS_COUNTED { (shown_counts(&[page.total])) }
+                @if page.total <= Console::JOBS_COUNTED { (shown_counts(&[page.total], None)) }
                 @if state != JobState::Waiting { button.go name="act" value="retry" { "Retry all now" } }
                 button name="act" value="dead-letter" { "Dead-letter all" }
             }))

@@ -1,6 +1,7 @@
 //! The page `/console/message`: the content of one message, and its delivery status in each consumer group.
 
 mod copy;
+mod letter;
 mod replays;
 
 use axum::extract::RawQuery;
@@ -8,14 +9,14 @@ use axum::http::StatusCode;
 use chrono::{DateTime, Utc};
 use maud::{Html, html};
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
-use super::dead_letters::preview::group_names;
 use super::forms::outcome;
 use super::frame::{PageResult, Tab, Visitor};
 use super::messages::state_of;
 use super::page::{Page, not_found};
 use super::problems::{TEST_GROUP, group_name};
-use super::text::{State as Health, bytes, count, counted, curl, duration, escaped, link, time};
+use super::text::{State as Health, bytes, count, counted, duration, link, time};
 use super::{erasure, group_jobs, payload};
 use crate::broker::console::GroupFailure;
 use crate::broker::dead_letters::{Deletion, Destination, LetterSelector, ReplayError, ReplayResult, Replayed};
@@ -46,6 +47,8 @@ struct Selection {
     partition: String,
     id: String,
     offset: String,
+    /// The dead letter to show or act on, because several groups can have one. By default, it is the newest.
+    letter: Option<Uuid>,
     is_raw: bool,
     only_failed_group: bool,
 }
@@ -57,7 +60,9 @@ impl Selection {
         let is_raw = query.text("as") == Some("raw");
         let only_failed_group = query.boolean("onlyFailedGroup")?.unwrap_or(true);
         let (partition, id, offset) = (name("partition")?, name("id")?, name("offset")?);
-        Ok(Selection { partition, id, offset, is_raw, only_failed_group })
+        let letter = query.text("letter").map(str::parse).transpose();
+        let letter = letter.map_err(|_| ApiError::BadRequest("The parameter letter must be a UUID.".to_owned()))?;
+        Ok(Selection { partition, id, offset, letter, is_raw, only_failed_group })
     }
 
     fn at(&self) -> Option<Offset> {
@@ -65,7 +70,9 @@ impl Selection {
     }
 
     fn address(&self, shape: &str) -> String {
-        link("message", &[("partition", &self.partition), ("id", &self.id), ("offset", &self.offset), ("as", shape)])
+        let Selection { partition, id, offset, .. } = self;
+        let letter = self.letter.map(|id| id.to_string()).unwrap_or_default();
+        link("message", &[("partition", partition), ("id", id), ("offset", offset), ("letter", &letter), ("as", shape)])
     }
 }
 
@@ -115,7 +122,10 @@ fn submitted_selection(body: &[u8]) -> ApiResult<Selection> {
 
 pub async fn replay(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let selection = submitted_selection(&body)?;
-    let wanted = LetterSelector::Message(selection.partition.clone(), selection.id.clone());
+    let wanted = match selection.letter {
+        Some(id) => LetterSelector::Id(id.to_string()),
+        None => LetterSelector::Message(selection.partition.clone(), selection.id.clone()),
+    };
     let notice = replay_letter(&state, &visitor, &wanted, selection.only_failed_group).await?;
     page(&state, &visitor, &selection, Some(notice)).await
 }
@@ -162,12 +172,17 @@ pub(super) async fn replay_letter(
 pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
     let selection = submitted_selection(&body)?;
     let letters = state.broker()?.dead_letters();
-    let deletion = letters.delete(visitor.caller.tenant, &selection.partition, &selection.id).await?;
+    let deletion = match selection.letter {
+        Some(id) if letters.delete_each(visitor.caller.tenant, &[id]).await? > 0 => Deletion::Done,
+        Some(_) => Deletion::Absent,
+        None => letters.delete(visitor.caller.tenant, &selection.partition, &selection.id).await?,
+    };
     state.broker()?.console().forget();
     let notice = html! {
         p.note.outcome #outcome role="status" {
             @if deletion == Deletion::Done { span.state.ok { "The dead letter was deleted. The original message stays in the queue until retention removes it." } }
             @else if deletion == Deletion::SearchCut { span.state.warn { "Nothing was deleted: " (ReplayError::SearchCut.to_string()) "." } }
+            @else if selection.letter.is_some() { span.state.warn { "Nothing was deleted, because this dead letter no longer exists." } }
             @else { span.state.warn { "Nothing was deleted, because this message has no dead letter." } }
         }
     };
@@ -180,7 +195,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, at).await? else {
         let replays = Replays::of_expired(state, visitor, selection).await?;
         if notice.is_some() || replays.status().is_some() {
-            let body = html! { (notice.unwrap_or_default()) @if replays.status().is_some() { p.more { "The original message is no longer stored." } (replays.sections()) } };
+            let body = html! { (notice.unwrap_or_default()) @if replays.status().is_some() { p.more { "The original message is no longer stored." } (replays.sections(visitor)) } };
             let page = Page::new(Tab::Messages, selection.id.clone(), body);
             return Page { is_static: true, ..page }.show(state, visitor).await;
         }
@@ -188,16 +203,20 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     };
     let MessageDetail { message, dead, held, queue } = detail;
     let events = broker.history().of(&message).await?;
-    let failures = if dead.is_some() { broker.console().failures(&message).await? } else { Vec::new() };
+    let (failures, chosen) = match dead {
+        Some(_) => (
+            broker.console().failures(&message).await?,
+            broker.console().failure(tenant, &message, &selection.id, selection.letter).await?,
+        ),
+        None => (Vec::new(), None),
+    };
     let jobs = broker.jobs().of_message(&queue, &message).await?;
     let waits = broker.jobs().waits_of(&queue, &message).await?;
     let traces = match selection.partition.parse() {
         Ok(partition) => broker.inspection().traces_of(tenant, partition, &selection.id).await?,
         Err(_) => Vec::new(),
     };
-    let frame = message.frame.as_ref();
-    let data = frame.and_then(|frame| frame.payload.as_deref());
-    let stored_headers = frame.and_then(|frame| frame.headers.as_deref());
+    let stored_headers = message.frame.as_ref().and_then(|frame| frame.headers.as_deref());
     let only_group = stored_headers.and_then(headers::only_group);
     let place = &message.place;
     let is_retrying =
@@ -208,10 +227,13 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         _ if is_retrying => (Health::Warn, "waiting for a retry"),
         _ => state_of(message.status),
     };
-    let original = stored_headers.and_then(headers::original_transaction_id);
     let progress_of = |group: &str| {
         let job = jobs.iter().find(|job| job.row.group_name == group);
+        let failure = failures.iter().find(|failure| failure.group_name == group);
+        let is_other = |failure: &&GroupFailure| chosen.as_ref().is_none_or(|chosen| chosen.id != failure.id);
         Progress {
+            failure,
+            letter_link: failure.filter(is_other).map(|failure| letter::link(selection, failure)),
             details: job.map(|job| group_jobs::details(visitor, &place.queue_name, job)),
             is_new: job.is_some_and(|job| job.row.attempts == 0),
             waits_for: waits.get(group),
@@ -219,23 +241,14 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     };
     let body = html! {
         (notice.unwrap_or_default())
-        dl.facts {
-            div { dt { "Queue" } dd { a href=(link("queue", &[("name", &place.queue_name)])) { (place.queue_name) } } }
-            div { dt { "Partition" } dd { a.cut.narrow title=(place.partition_name) href=(link("messages", &[("queue", &place.queue_name), ("partition", &place.partition_name), ("since", "7d")])) { (place.partition_name) } } }
-            div { dt { "Offset" } dd { (count(message.offset.0)) } }
-            @if let Some(id) = &original { div { dt { "Replay of" } dd { a.cut.narrow title=(id) href=(link("message", &[("partition", &selection.partition), ("id", id)])) { (id) } } } }
-            div { dt { "Pushed at" } dd { (time(message.created_at, "exact")) } }
-            @if let Some(by) = frame.and_then(|frame| frame.producer_sub.as_deref()) { div { dt { "Producer" } dd { (by) } } }
-            @if let Some(data) = data { div { dt { "Size" } dd { (bytes(data.len() as i64)) } } }
-            @if frame.is_some_and(|frame| frame.is_encrypted) { div { dt { "Encryption" } dd { "encrypted at rest" } } }
-        }
+        (facts(selection, &message))
         div.halves {
             section {
                 div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
-                    @if let Some((retries, reason)) = &dead { (dead_letter_section(selection, visitor, *retries, reason, &message)) }
-                    (replays.sections())
-                    @for cursor in message.cursors.iter().filter(|cursor| !replays.covers(&cursor.group)) { (group_section(cursor, &message, queue.options.ordered, only_group.as_deref(), &events, &failures, progress_of(&cursor.group))) }
+                    @if let Some(failure) = &chosen { (letter::section(selection, visitor, failure, &message)) }
+                    (replays.sections(visitor))
+                    @for cursor in message.cursors.iter().filter(|cursor| !replays.covers(&cursor.group)) { (group_section(visitor, cursor, &message, queue.options.ordered, only_group.as_deref(), &events, progress_of(&cursor.group))) }
                     @if message.cursors.iter().any(|cursor| cursor.has_finished(message.offset)) {
                         p.more { "A group moves past a message by completing it, skipping it or giving it up. A failure is shown until its dead letter is deleted or its replay is completed." }
                     }
@@ -256,6 +269,24 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let mut page = Page::new(Tab::Messages, selection.id.clone(), body).with_heading(head);
     page.held = Some(held);
     page.show(state, visitor).await
+}
+
+fn facts(selection: &Selection, message: &ListedMessage) -> Html {
+    let (frame, place) = (message.frame.as_ref(), &message.place);
+    let data = frame.and_then(|frame| frame.payload.as_deref());
+    let original = frame.and_then(|frame| frame.headers.as_deref()).and_then(headers::original_transaction_id);
+    html! {
+        dl.facts {
+            div { dt { "Queue" } dd { a href=(link("queue", &[("name", &place.queue_name)])) { (place.queue_name) } } }
+            div { dt { "Partition" } dd { a.cut.narrow title=(place.partition_name) href=(link("messages", &[("queue", &place.queue_name), ("partition", &place.partition_name), ("since", "7d")])) { (place.partition_name) } } }
+            div { dt { "Offset" } dd { (count(message.offset.0)) } }
+            @if let Some(id) = &original { div { dt { "Replay of" } dd { a.cut.narrow title=(id) href=(link("message", &[("partition", &selection.partition), ("id", id)])) { (id) } } } }
+            div { dt { "Pushed at" } dd { (time(message.created_at, "exact")) } }
+            @if let Some(by) = frame.and_then(|frame| frame.producer_sub.as_deref()) { div { dt { "Producer" } dd { (by) } } }
+            @if let Some(data) = data { div { dt { "Size" } dd { (bytes(data.len() as i64)) } } }
+            @if frame.is_some_and(|frame| frame.is_encrypted) { div { dt { "Encryption" } dd { "encrypted at rest" } } }
+        }
+    }
 }
 
 fn payload_section(visitor: &Visitor, selection: &Selection, message: &ListedMessage) -> Html {
@@ -299,44 +330,11 @@ fn attempts(message: &ListedMessage, retries: i32, reason: &str) -> String {
     format!("after {}", counted(i64::from(retries) + i64::from(message.offset != Offset::NONE), "failure"))
 }
 
-fn dead_letter_section(
-    selection: &Selection,
-    visitor: &Visitor,
-    retries: i32,
-    reason: &str,
-    message: &ListedMessage,
-) -> Html {
-    let path = format!("api/v1/messages/{}/{}", escaped(&selection.partition), escaped(&selection.id));
-    html! {
-        article.story {
-            header { h3.state.bad { "Dead-lettered" } " " span.dim { (attempts(message, retries, reason)) } }
-            p { code { @if reason.is_empty() { "no error message" } @else { (reason) } } }
-            @if visitor.rights.may("replay-letter") {
-                form.acts #letter method="post" action="replay-letter" {
-                    input type="hidden" name="partition" value=(selection.partition);
-                    input type="hidden" name="id" value=(selection.id);
-                    button.go { "Replay message" }
-                    span.dim { "Replaying appends the message to its partition again. Only the consumer group that failed to process it receives it." }
-                }
-                details {
-                    summary { "Replay for all consumer groups" }
-                    p { "These groups will receive the message, even if they have already processed it: " (group_names(message.cursors.iter().map(|cursor| cursor.group.as_str()))) "." }
-                    button form="letter" name="onlyFailedGroup" value="false" { "Replay for all groups" }
-                }
-                details { summary { "Replay from the command line" } (curl("retry", &visitor.endpoint, "POST", &format!("{path}/retry"), Some(r#"{"onlyFailedGroup":true}"#))) }
-                details #deletion {
-                    summary { "Delete the dead letter" }
-                    p { "This deletes the dead letters of the message and of its replays for all consumer groups, and cannot be undone." }
-                    button form="letter" formaction="delete-letter" { "Delete permanently" }
-                    (curl("delete", &visitor.endpoint, "DELETE", &path, None))
-                }
-            }
-        }
-    }
-}
-
 /// What is known about a message in one group, beyond the group's cursor.
 struct Progress<'a> {
+    failure: Option<&'a GroupFailure>,
+    /// Set if the page shows another dead letter than that of this failure.
+    letter_link: Option<Html>,
     /// Set if the message is a job of the group.
     details: Option<Html>,
     /// Whether that job has never reached a consumer.
@@ -348,16 +346,15 @@ struct Progress<'a> {
 /// Renders how far one consumer group has got with the message, judging by its cursor. Below that, it lists the
 /// message's deliveries to the group and the group's acks, if they were recorded.
 fn group_section(
+    visitor: &Visitor,
     cursor: &PartitionCursor,
     message: &ListedMessage,
     is_ordered: bool,
     only_group: Option<&str>,
     events: &[MessageEvent],
-    failures: &[GroupFailure],
-    Progress { details: job, is_new, waits_for }: Progress<'_>,
+    Progress { failure, letter_link, details: job, is_new, waits_for }: Progress<'_>,
 ) -> Html {
     let events = || events.iter().filter(|event| event.group_name == cursor.group);
-    let failure = failures.iter().find(|failure| failure.group_name == cursor.group);
     let last_event = events().filter(|event| !matches!(event.kind, EventKind::Refused)).max_by_key(|event| event.at);
     let before = message.offset.0 - cursor.committed.0 - 1;
     let (health, what) = match cursor.leased_until(message.offset) {
@@ -374,7 +371,7 @@ fn group_section(
                 Health::Bad,
                 html! {
                     "failed to process this message, and gave up " (attempts(message, *retry_count, reason))
-                    @if !reason.is_empty() { ": " code { (reason) } }
+                    @if !reason.is_empty() { ": " (visitor.rights.error(reason)) }
                 },
             ),
             (Some(EventKind::Failed | EventKind::DeadLetter), None) => {
@@ -404,12 +401,13 @@ fn group_section(
             @else if let Some(cause) = waits_for.filter(|_| only_group.is_none_or(|only| only == cursor.group)) {
                 p { "The message waits for " (group_jobs::awaited(cause)) "." }
             }
-            ol { @for event in events() { (event_row(event)) } }
+            @if let Some(link) = letter_link { p { (link) } }
+            ol { @for event in events() { (event_row(visitor, event)) } }
         }
     }
 }
 
-fn event_row(event: &MessageEvent) -> Html {
+fn event_row(visitor: &Visitor, event: &MessageEvent) -> Html {
     let (what, whom) = match event.kind {
         EventKind::Delivered => ("Delivered", " to "),
         EventKind::AutoAcked => ("Delivered with auto-ack", " to "),
@@ -424,7 +422,7 @@ fn event_row(event: &MessageEvent) -> Html {
             (time(event.at, "second")) " "
             span {
                 b { (what) } @if let Some(actor) = &event.actor { (whom) (actor) }
-                @if let Some(reason) = &event.reason { ": " code { (reason) } }
+                @if let Some(reason) = &event.reason { ": " (visitor.rights.error(reason)) }
                 span.dim {
                     " via broker " (event.broker)
                     @if let Some(lease) = event.lease { ", lease " code title=(lease) { (lease.to_string().split_off(24)) } }

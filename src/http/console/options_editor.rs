@@ -203,6 +203,8 @@ pub async fn configure(state: AppState, visitor: Visitor, body: CommandBody) -> 
                 h2 { "These options delete data" }
                 ul { @for loss in &losses { li { (loss) } } }
                 p { "This also applies to what is stored now, and cannot be undone. Nothing has been saved yet." }
+                // Enter in a field presses the form's first button, which must not be the confirmation.
+                input.said type="submit" form="editor" tabindex="-1" aria-hidden="true" aria-label="Save options";
                 div.acts { button.danger form="editor" name="sure" value=(confirmation) { "Save and delete" } }
             }
         };

@@ -32,7 +32,9 @@ pub async fn enter() -> Response {
 
 pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
-    let found = problems::find(&state, &visitor).await?;
+    let lists_all = query.text("problems") == Some("all");
+    let found =
+        problems::find(&state, &visitor, if lists_all { problems::ALL_MAX } else { problems::NAMED_MAX }).await?;
     let problem_count = found.count();
     let Findings { problems: needs, is_complete: is_whole, omitted } = found;
     let queues = console.busiest(tenant, BUSIEST).await?.unwrap_or_default();
@@ -49,10 +51,10 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
     let list = problems::list(&state, &visitor, &needs).await?;
     let body = html! {
         (list)
-        (others(groups.as_deref().filter(|_| is_whole), totals, omitted))
+        (others(groups.as_deref().filter(|_| is_whole), totals, omitted, lists_all))
         div #first-steps data-live { @if totals.is_some_and(|totals| totals.queues == 0) { (first_steps(&visitor)) } }
         @if visitor.rights.sees_cell {
-            form #selection data-state hidden {}
+            form #selection data-state hidden { @if lists_all { input type="hidden" name="problems" value="all"; } }
             (Trend::read(&state, &visitor, None, query.text("range").unwrap_or_default()).await?.totals())
         }
         div.halves {
@@ -72,10 +74,13 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
 }
 
 /// Renders the summary below the overview's problem list: how many problems did not fit, and the total backlog.
-fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> Html {
+fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize, lists_all: bool) -> Html {
     html! {
         p.more #others data-live {
-            @if omitted > 0 { "The list leaves out " (counted(omitted as i64, "more problem")) ". " }
+            @if omitted > 0 {
+                @let text = format!("The list leaves out {}", counted(omitted as i64, "more problem"));
+                @if lists_all { (text) } @else { a href="./?problems=all" { (text) } } ". "
+            }
             @if let Some(totals) = totals.filter(|totals| totals.queues > 0) {
                 "Pending in all queues: " a href="queues" { (counted(totals.pending, "message")) } ", including "
                 (count(totals.processing)) " being processed. "

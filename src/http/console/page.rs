@@ -91,7 +91,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageRes
     let (has_keys, has_streams) = used.map_or((true, true), |used| (used.keys, used.streams));
     let problems = match page.problems {
         Some(problems) => problems,
-        None => problems::find(state, visitor).await?.count(),
+        None => problems::find(state, visitor, problems::NAMED_MAX).await?.count(),
     };
     let entry = |own: Tab, address: &str, name: &str, beside: Html| {
         html! { a href=(address) aria-current=[(page.tab == own).then_some("page")] { (name) " " (beside) } }

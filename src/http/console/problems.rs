@@ -20,9 +20,11 @@ pub use crate::broker::problems::{TEST_GROUP, group_name};
 use crate::http::state::AppState;
 
 /// The overview lists at most this many problems of each kind, and only counts the rest.
-const NAMED_MAX: i64 = 8;
-/// The same limit for the pages of a queue and its groups.
-const OF_QUEUE_MAX: i64 = 1_000;
+pub const NAMED_MAX: i64 = 8;
+/// The same limit for the page of a group, and for the overview when it is asked for all problems.
+pub const ALL_MAX: i64 = 1_000;
+/// Only this many problems get a chart.
+const CHARTS_MAX: usize = 50;
 /// After this wait for the checks, a page shows the stored list and refreshes soon.
 const CHECK_WAIT: Duration = Duration::from_millis(50);
 
@@ -75,12 +77,12 @@ pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
 }
 
 /// Reads the tenant's problems, and those of the cell if the visitor may see broker-wide statistics.
-pub async fn find(state: &AppState, visitor: &Visitor) -> PageResult<Findings> {
+pub async fn find(state: &AppState, visitor: &Visitor, per_kind: i64) -> PageResult<Findings> {
     let (all, tenant) = (state.broker()?.problems(), visitor.caller.tenant);
     let is_complete = all.freshen(CHECK_WAIT).await;
     let filter =
         if visitor.rights.sees_cell { ProblemFilter::TenantAndCell(tenant) } else { ProblemFilter::Tenant(tenant) };
-    let problems = all.list(filter, NAMED_MAX).await?;
+    let problems = all.list(filter, per_kind).await?;
     Ok(Findings { omitted: omitted(&problems), problems, is_complete })
 }
 
@@ -93,7 +95,7 @@ pub async fn notes(
 ) -> PageResult<(Html, Option<bool>)> {
     let all = state.broker()?.problems();
     let is_complete = all.freshen(CHECK_WAIT).await;
-    let per_kind = if group.is_some() { OF_QUEUE_MAX } else { NAMED_MAX };
+    let per_kind = if group.is_some() { ALL_MAX } else { NAMED_MAX };
     let mut problems = all.list(ProblemFilter::Queue(visitor.caller.tenant, queue), per_kind).await?;
     problems.retain(|problem| group.is_none() || problem.group.is_none() || problem.group.as_deref() == group);
     let notes = html! {
@@ -130,7 +132,7 @@ fn charted(problem: &Problem) -> Option<Subject> {
 
 pub async fn list(state: &AppState, visitor: &Visitor, problems: &[Problem]) -> PageResult<Html> {
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
-    let subjects: Vec<Subject> = problems.iter().filter_map(charted).collect();
+    let subjects: Vec<Subject> = problems.iter().filter_map(charted).take(CHARTS_MAX).collect();
     let trends = console.trends(Some((tenant, subjects.clone())), RECENT).await?;
     let letters = console.new_letters(tenant).await?;
     let details = |problem: &Problem| {
@@ -141,10 +143,10 @@ pub async fn list(state: &AppState, visitor: &Visitor, problems: &[Problem]) -> 
         if let Some(nth) = charted(problem).and_then(|own| subjects.iter().position(|subject| *subject == own)) {
             let minutes: Vec<TrendPoint> =
                 trends.points.iter().filter(|point| point.subject == nth as i64).copied().collect();
-            return lag_details(problem, &minutes, letters);
+            return lag_details(problem, &minutes, letters.filter(|_| visitor.rights.sees_payloads));
         }
         match letters.filter(|_| problem.known_kind() == Some(Kind::DeadLetters)) {
-            Some(letters) => letter_details(problem, letters),
+            Some(letters) => letter_details(visitor, problem, letters),
             None => (html! {}, html! { span.spark {} }),
         }
     };
@@ -158,12 +160,12 @@ fn lag_details(problem: &Problem, minutes: &[TrendPoint], letters: Option<&NewLe
     (lagging::activity(minutes, cause), spark(&lags, Some((begun, severity(problem)))))
 }
 
-fn letter_details(problem: &Problem, new: &NewLetters) -> (Html, Html) {
+fn letter_details(visitor: &Visitor, problem: &Problem, new: &NewLetters) -> (Html, Html) {
     let commonest = new.causes.values().max_by_key(|(letters, _)| *letters).map_or("", |(_, error)| error.as_str());
     let begun = new.by_hour.iter().rposition(|letters| *letters == 0).map_or(0, |nth| nth + 1);
     let text = html! {
         @if new.causes.len() > 1 { "Most frequent of " (counted(new.causes.len() as i64, "error")) ": " } @else { "Error: " }
-        code { (cause_text(commonest)) }
+        (visitor.rights.payload(|| html! { code { (cause_text(commonest)) } }))
     };
     (text, spark(&new.by_hour.map(|letters| Some(letters as f64)), Some((begun, severity(problem)))))
 }

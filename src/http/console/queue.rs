@@ -264,6 +264,9 @@ pub async fn partition_table(
                             @if place.pause.is_paused {
                                 span.state.warn { "Paused" @if let Some(end) = place.pause.pause_ends_at { " until " (time(end, "exact")) } }
                             }
+                            @if let Some(at) = place.retry_at.filter(|_| place.lag > 0) {
+                                span.state.warn.line { "Retrying, next attempt in " (duration((at - Utc::now()).as_seconds_f64().max(0.0).ceil())) }
+                            }
                             @if place.is_full { span.state.ok { "At its limit" } }
                         }
                         td.r2 { (lag_bar(place.leased, place.lag, most)) }

@@ -10,6 +10,7 @@ use crate::http::access::{AccessRule, Scope};
 use crate::http::authentication::RequestIdentity;
 use crate::http::authentication::session;
 use crate::http::authentication::token::{Binding, Roles};
+use crate::http::request::payloads::SeesPayloads;
 use crate::http::state::AppState;
 use crate::ids::TenantId;
 
@@ -20,7 +21,7 @@ pub struct Rights {
     roles: Roles,
     rules: Arc<[AccessRule]>,
     has_signed_in: bool,
-    /// Whether the visitor may see application data: payloads, the values of keys and the data of trace events.
+    /// Whether the visitor may see application data, such as payloads and error texts.
     pub sees_payloads: bool,
     /// Whether the visitor may see broker-wide statistics, which reveal the activity of other tenants.
     pub sees_cell: bool,
@@ -36,10 +37,7 @@ impl Rights {
             roles,
             rules: state.access_rules.clone(),
             has_signed_in: session::cookie(&parts.headers, session::TOKEN).is_some(),
-            sees_payloads: state
-                .guard
-                .as_ref()
-                .is_none_or(|guard| !guard.authenticates() || guard.shows_payloads(roles)),
+            sees_payloads: SeesPayloads::of(parts, state).0,
             sees_cell: binding.map_or(asker.tenant == TenantId::DEFAULT, |binding| binding == Binding::All),
             asker,
         }
@@ -58,6 +56,11 @@ impl Rights {
         } else {
             html! { i { "your role cannot view this content" } }
         }
+    }
+
+    /// Renders an error text, which may quote a payload.
+    pub fn error(&self, text: &str) -> Html {
+        self.payload(|| html! { code { (text) } })
     }
 
     /// Renders the visitor's name, roles and tenant, and the sign-out button.

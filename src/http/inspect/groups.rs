@@ -13,6 +13,7 @@ use crate::broker::problems::{Problem, ProblemFilter};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
+use crate::http::request::payloads::SeesPayloads;
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, Rows, Time, models, reply};

@@ -8,5 +8,6 @@ pub mod extract;
 mod gzip;
 pub mod handoff;
 pub mod meter;
+pub mod payloads;
 pub mod response_memory;
 pub mod safeguards;

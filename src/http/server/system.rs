@@ -13,6 +13,7 @@ use crate::http::inspect::status::filter;
 use crate::http::inspect::window::{Lag, Period, lag, per_second, period, round2, window};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::request::payloads::SeesPayloads;
 use crate::http::routes::parameters::{FILTER, Kind, Parameter, QUEUE, WINDOW};
 use crate::http::routes::{Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
@@ -104,6 +105,7 @@ models! {
         total_messages: i64,
         affected_partitions: (),
         affected_queues: i64,
+        /// Empty if the token may not see payloads.
         top_errors: Vec<FrequentError>,
     }
 
@@ -230,7 +232,12 @@ fn workers(points: &[BrokerPoint]) -> Vec<Worker<'_>> {
     rows.collect()
 }
 
-pub async fn status(state: AppState, caller: Caller, query: Query) -> ApiResult {
+pub async fn status(
+    state: AppState,
+    caller: Caller,
+    SeesPayloads(sees_errors): SeesPayloads,
+    query: Query,
+) -> ApiResult {
     let (window, filter) = (window(&query)?, filter(caller, &query)?);
     let inspection = state.broker()?.inspection();
     let overview = inspection.overview(&filter).await?;
@@ -243,7 +250,11 @@ pub async fn status(state: AppState, caller: Caller, query: Query) -> ApiResult 
     queues.truncate(QUEUES_LISTED_MAX);
     let mut sums = Operations::default();
     brokers.iter().for_each(|point| sums.add(&point.totals));
-    let reasons = if overview.dead_letters > 0 { inspection.top_reasons(caller.tenant).await? } else { Vec::new() };
+    let reasons = if sees_errors && overview.dead_letters > 0 {
+        inspection.top_reasons(caller.tenant).await?
+    } else {
+        Vec::new()
+    };
     Ok(reply(&Status {
         period: period(&window),
         point_count: throughput.len(),

@@ -79,6 +79,8 @@ pub struct GroupPosition {
     pub message_leases: i64,
     /// The highest failure count among the unfinished messages.
     pub retries: i32,
+    /// When the first message that waits for a retry is due.
+    pub retry_at: Option<DateTime<Utc>>,
     /// The delivery count of the next message if that message keeps being redelivered, and otherwise 0.
     pub stuck_deliveries: i32,
     /// Whether the partition has no free slot or token under its own limit.
@@ -108,6 +110,7 @@ pub struct LetterReason {
 pub struct LetterLine {
     pub id: Uuid,
     pub partition_id: i64,
+    pub log_offset: i64,
     pub queue_name: String,
     pub partition_name: String,
     pub group_name: String,
@@ -117,6 +120,14 @@ pub struct LetterLine {
     pub reason: String,
     pub retry_count: i32,
     pub failed_at: DateTime<Utc>,
+}
+
+/// What tells a dead letter apart for a person.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct LetterName {
+    pub id: Uuid,
+    pub transaction_id: String,
+    pub group_name: String,
 }
 
 /// A filter on dead letters, for the console page that groups them by error message.
@@ -300,12 +311,13 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<GroupPosition>> {
         sqlx::query_as(concat!(
-            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, s.created_at AS oldest_at, l.is_full, ",
+            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, x.retry_at, s.created_at AS oldest_at, l.is_full, ",
             pause_columns!("x"),
             ", greatest(k.batch_retry_count, x.failures, 0) AS retries, coalesce(x.message_leases, 0) AS message_leases, k.worker_id, k.lease_expires_at, \
                CASE WHEN k.worker_id IS NULL THEN coalesce(x.leased_messages, 0) \
                  ELSE greatest(least(k.batch_end - x.committed, x.lag), 0) END::bigint AS leased \
              FROM (SELECT p.id, p.name, p.log_start, w.committed, w.group_id, p.last_offset - greatest(w.committed, c.net_position) AS lag, \
+                     CASE WHEN c.not_before > statement_timestamp() AND isfinite(c.not_before) THEN c.not_before END AS retry_at, \
                      c.paused_until, c.leased_messages, c.message_leases, (SELECT max(d.failures) FROM ",
             unfinished!(),
             " d) AS failures, \
@@ -431,7 +443,7 @@ impl Store {
     ) -> StoreResult<Vec<LetterLine>> {
         sqlx::query_as(letters_like!(
             concat!(
-                "d.id, d.partition_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, ",
+                "d.id, d.partition_id, d.log_offset, d.queue_name, d.partition_name, d.group_name, d.transaction_id, ",
                 reason_start!("d.reason", "$5"),
                 " AS reason, d.retry_count, d.failed_at, ",
                 original_id!()
@@ -453,6 +465,12 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("listing dead letters")
         .await
+    }
+
+    /// Returns the names of those of these dead letters that exist, in any order.
+    pub async fn letter_names(&self, tenant: TenantId, ids: &[Uuid]) -> StoreResult<Vec<LetterName>> {
+        let sql = "SELECT id, transaction_id, group_name FROM queen.dead_letters WHERE (tenant = $1) IS TRUE AND id = ANY ($2)";
+        sqlx::query_as(sql).bind(tenant.0).bind(ids).fetch_all(&self.pool).timed("listing dead letters").await
     }
 
     /// Deletes dead letters by id. Returns the queue of each one that existed.

@@ -107,10 +107,11 @@ pub struct LetterSnapshot {
 /// A consumer group's dead letter of a message.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct GroupFailure {
+    pub id: uuid::Uuid,
     #[sqlx(try_from = "uuid::Uuid")]
     tenant: TenantId,
     pub group_name: String,
-    /// The start of the error message.
+    /// The error message, or in a list its start.
     pub reason: String,
     /// The number of failures before the last one.
     pub retry_count: i32,
@@ -144,7 +145,7 @@ impl Store {
         offset: Offset,
     ) -> StoreResult<Vec<GroupFailure>> {
         let mut failures: Vec<GroupFailure> = sqlx::query_as(concat!(
-            "SELECT DISTINCT ON (group_name) tenant, group_name, ",
+            "SELECT DISTINCT ON (group_name) id, tenant, group_name, ",
             reason_start!("reason", "300"),
             " AS reason, retry_count FROM queen.dead_letters \
              WHERE partition_id = $1 AND log_offset = $2 ORDER BY group_name, failed_at DESC, id DESC",
@@ -156,6 +157,25 @@ impl Store {
         .await?;
         failures.iter_mut().for_each(|failure| reasons::open_start(key, failure.tenant, &mut failure.reason, 300));
         Ok(failures)
+    }
+
+    /// The dead letter of a message that has this id, or without an id its newest.
+    pub async fn group_failure(
+        &self,
+        key: &dyn ReasonKey,
+        tenant: TenantId,
+        (partition, transaction): (PartitionId, &str),
+        id: Option<uuid::Uuid>,
+    ) -> StoreResult<Option<GroupFailure>> {
+        let query = sqlx::query_as(
+            "SELECT id, tenant, group_name, reason, retry_count FROM queen.dead_letters \
+             WHERE (tenant = $1) IS TRUE AND queen.index_key(partition_id) = $2 AND queen.index_key(transaction_id) = $3 \
+               AND (id = $4::uuid) IS NOT FALSE ORDER BY failed_at DESC, id DESC LIMIT 1",
+        );
+        let query = query.bind(tenant.0).bind(partition.0).bind(transaction).bind(id);
+        let mut failure: Option<GroupFailure> = query.fetch_optional(&self.pool).timed("finding a dead letter").await?;
+        failure.iter_mut().for_each(|failure| reasons::open(key, tenant, &mut failure.reason));
+        Ok(failure)
     }
 
     /// The newest dead letter of one message, from any group.

@@ -58,7 +58,7 @@ impl Things {
         owner.push(json!([item(&dead), item(&leased)])).await;
         let pop = Pop::partition(&queue, "p").group(&group).all().batch(1);
         let mut given_up = owner.pop(&pop).await.messages[0].item("dlq");
-        given_up["error"] = format!("{PRIVATE} {mark}").into();
+        given_up["error"] = format!("{CONTENT} {mark}").into();
         assert!(owner.ack_one(&group, given_up).await.dlq);
         let popped = owner.pop(&pop).await;
         let trace = json!({ "transactionId": dead, "partitionId": popped.partition_id, "data": CONTENT, "traceNames": [queue] });

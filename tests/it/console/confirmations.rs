@@ -8,12 +8,12 @@ use super::{give_up, page, post};
 use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
 
 /// The hidden fields that belong to the form `id` from outside it.
-fn fields_of(html: &str, id: &str) -> Vec<(String, String)> {
+pub(super) fn fields_of(html: &str, id: &str) -> Vec<(String, String)> {
     let field = Regex::new(&format!(r#"<input type="hidden" name="(\w+)" value="([^"]*)" form="{id}""#)).unwrap();
     field.captures_iter(html).map(|found| (found[1].to_owned(), found[2].to_owned())).collect()
 }
 
-async fn letters_left(broker: &TestBroker) -> Vec<String> {
+pub(super) async fn letters_left(broker: &TestBroker) -> Vec<String> {
     let is_idle = async || {
         broker.get("/api/v1/dlq/jobs").await.json()["jobs"].as_array().unwrap().iter().all(|job| job["state"] == "done")
     };

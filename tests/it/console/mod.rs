@@ -1,6 +1,7 @@
 //! The pages for people, as a browser without a script has them. `tests/console/run` walks them in a real one.
 
 mod actions;
+mod choices;
 mod confirmations;
 mod consumers;
 mod diagnoses;

@@ -9,6 +9,7 @@ use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
 async fn a_replay_is_for_the_failed_group_unless_all_groups_are_chosen() {
     let broker = TestBroker::start().await;
     give_up(&broker, "q", "p", "mail", &[("a", "x"), ("b", "x"), ("c", "x")]).await;
+    broker.configure("other", json!({})).await;
     let billing = Pop::queue("q").group("billing").all().auto_ack().batch(10);
     let partition = broker.pop(&billing).await.partition_id;
     let cause = broker.get("/api/v1/dlq/causes").await.json()["causes"][0]["key"].as_str().unwrap().to_owned();

@@ -6,7 +6,7 @@ use super::queues::assert_says;
 use super::{give_up, page};
 use crate::harness::{TestBroker, numbered};
 
-fn captured(html: &str, pattern: &str) -> Vec<String> {
+pub(super) fn captured(html: &str, pattern: &str) -> Vec<String> {
     Regex::new(pattern).unwrap().captures_iter(html).map(|found| found[1].replace("&amp;", "&")).collect()
 }
 

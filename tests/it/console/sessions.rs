@@ -7,8 +7,9 @@ use regent::http::table;
 use serde_json::json;
 
 use super::queues::assert_says;
+use super::selections::captured;
 use super::{give_up, page, post};
-use crate::harness::{Broker, Client, Database, exchange};
+use crate::harness::{Broker, Client, Database, Https, exchange};
 
 const SECRET: &str = "of the tests, and longer than thirty-two bytes";
 
@@ -78,4 +79,25 @@ async fn a_session_gets_the_buttons_and_the_actions_of_its_role() {
         }
     }
     assert_eq!(db.dead_letters().await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_behind_a_tls_proxy_has_a_secure_cookie_and_can_act() {
+    let db = Database::fresh().await;
+    let broker = guarded(&db).await;
+    let proxy = Https::in_front_of(&format!("http://{}", broker.address)).await;
+    let send = async |page: &str, origin: &str, cookie: &str, form: &str| {
+        let host = proxy.url.trim_start_matches("https://");
+        let head = format!("Host: {host}\r\nOrigin: {origin}\r\nCookie: {cookie}\r\nContent-Length: {}", form.len());
+        proxy.exchange(&format!("POST /console/{page} HTTP/1.1\r\n{head}\r\nConnection: close\r\n\r\n{form}")).await
+    };
+    let signed_in = send("sign-in", &proxy.url, "other=1", &format!("token={}&to=queues", token("admin", 3_600))).await;
+    // A relative address keeps the proxy's scheme and host.
+    assert!(signed_in.starts_with("HTTP/1.1 303") && signed_in.contains("location: ./queues\r"), "{signed_in}");
+    let cookie = captured(&signed_in, "set-cookie: (regent_token=[^;]+); HttpOnly; SameSite=Lax; Secure").remove(0);
+    for (origin, status, queues) in [("https://elsewhere.example", 403, 0), (proxy.url.as_str(), 200, 1)] {
+        let response = send("create-queue", origin, &cookie, "name=q").await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        assert_eq!(db.queue_names().await.len(), queues);
+    }
 }

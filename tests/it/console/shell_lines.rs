@@ -53,7 +53,8 @@ async fn every_shell_line_is_plain_ascii_and_sends_the_stored_text() {
     let job = json!({"causes": [cause], "before": before, "queue": text, "consumerGroup": text, "text": text, "onlyFailedGroup": true});
     assert_eq!(lines[0].1, job);
     let lines = shell_lines(&client, &format!("message?partition={partition}&id=retry")).await;
-    assert!(lines[0].0.ends_with("/retry/retry") && lines[1].0.ends_with(&format!("{partition}/retry")), "{lines:?}");
+    assert!(lines[0].0.ends_with(&format!("/dlq/{}/replay", letter["id"].as_str().unwrap())), "{lines:?}");
+    assert_eq!(lines[1].1, json!({"ids": [letter["id"]]}));
     for address in [
         format!("queue?name={name}"),
         format!("group?queue={name}&name={name}&partition={name}&to=start"),

@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tempfile::NamedTempFile;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub struct Https {
     /// The `https://` form of the URL that it was started with.
@@ -42,6 +44,22 @@ impl Https {
             }
         });
         Https { url, certificate }
+    }
+
+    /// Sends an HTTP request that has `Connection: close`, and returns the whole response.
+    pub async fn exchange(&self, request: &str) -> String {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.ca_file()).unwrap()).unwrap();
+        #[allow(deprecated, reason = "the broker uses the same provider")]
+        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let socket = TcpStream::connect(self.url.split('/').nth(2).unwrap()).await.unwrap();
+        let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
+        let mut stream = connector.connect("127.0.0.1".try_into().unwrap(), socket).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     /// The path of the PEM file that a client must trust.

@@ -22,12 +22,19 @@ pub(super) async fn plan(
     selection: &Selection,
     picked: &[&Cause],
     tally: Option<&Tally>,
+    lacks_destination: bool,
 ) -> PageResult<Html> {
     let Some(tally) = tally else {
         return Ok(
             html! { p.dim { "Select one or more causes in the list to replay or delete their dead letters. To select all of one partition, enter its name." } },
         );
     };
+    let heading = html! { h2 { "Replay " (tally.bound()) (counted(tally.letters, "dead letter")) (scope(selection)) } };
+    if lacks_destination {
+        return Ok(
+            html! { (heading) p.state.bad role="alert" { "Queue " (selection.to) " does not exist. Check its name, or create it first." } },
+        );
+    }
     let groups = state.broker()?.console().groups(visitor.caller.tenant).await?;
     // Maps each destination queue of the replay to the consumer groups that failed to process the messages.
     let mut failed: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -35,7 +42,7 @@ pub(super) async fn plan(
         failed.entry(if selection.to.is_empty() { queue } else { &selection.to }).or_default().insert(group);
     }
     Ok(html! {
-        h2 { "Replay " (tally.bound()) (counted(tally.letters, "dead letter")) (scope(selection)) }
+        (heading)
         ul {
             li { "Replayed messages are removed from the dead-letter queue and appended to their partitions in their original order." }
             @if let Some(groups) = &groups {

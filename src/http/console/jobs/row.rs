@@ -15,16 +15,18 @@ const PAYLOAD_CHARS: usize = 160;
 /// `view` is the address to which an action returns.
 pub(super) fn render(visitor: &Visitor, job: &FoundJob, view: &str, ids: IdSpace) -> Html {
     let (queue, rights) = (job.queue.as_str(), &visitor.rights);
-    let message = |partition: PartitionId, offset: i64| {
+    let message = |partition: PartitionId, offset: i64, letter: &str| {
         let (partition, offset) = (ids.partition(partition).to_string(), offset.to_string());
-        link("message", &[("partition", &partition), ("id", &job.id), ("offset", &offset)])
+        link("message", &[("partition", &partition), ("id", &job.id), ("offset", &offset), ("letter", letter)])
     };
     let (address, group) = match &job.detail {
         JobDetail::Unfinished(held) => {
-            (message(held.row.partition, held.row.offset.0), Some(held.row.group_name.as_str()))
+            (message(held.row.partition, held.row.offset.0, ""), Some(held.row.group_name.as_str()))
         }
         JobDetail::Delayed(timer) => (link("timer", &[("queue", queue), ("key", &timer.key)]), None),
-        JobDetail::Dead(letter) => (message(letter.partition, letter.log_offset), Some(letter.group_name.as_str())),
+        JobDetail::Dead(letter) => {
+            (message(letter.partition, letter.log_offset, &letter.id.to_string()), Some(letter.group_name.as_str()))
+        }
     };
     html! {
         li {
@@ -38,8 +40,7 @@ pub(super) fn render(visitor: &Visitor, job: &FoundJob, view: &str, ids: IdSpace
                     }
                 }
                 @if let Some(error) = &job.error {
-                    // As on the other pages, the reason of a dead letter needs no right to see payloads.
-                    span.reason.mono { @if matches!(job.detail, JobDetail::Unfinished(_)) { (rights.payload(|| html! { (error) })) } @else { (error) } }
+                    span.reason.mono { (rights.payload(|| html! { (error) })) }
                 }
             }
             div {

@@ -69,7 +69,7 @@ impl<'a> Replays<'a> {
         self.open().next().map(|_| (Health::Warn, "replayed"))
     }
 
-    pub(super) fn sections(&self) -> Html {
+    pub(super) fn sections(&self, visitor: &Visitor) -> Html {
         html! {
             @for (group, state, id) in self.open() {
                 @let (health, what) = match state {
@@ -78,7 +78,7 @@ impl<'a> Replays<'a> {
                 };
                 article.story {
                     header { h3 class={ "state " (health.into_str()) } { (group_name(group)) } " " span.dim { (what) } }
-                    @if let GroupState::DeadLetter(failure) = state { p { code { (failure.reason) } } }
+                    @if let GroupState::DeadLetter(failure) = state { p { (visitor.rights.error(&failure.reason)) } }
                     p { "The replay is " a href=(link("message", &[("partition", self.partition), ("id", id)])) { (id) } "." }
                 }
             }

@@ -120,7 +120,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
     let body = html! {
         (pauses(&state))
         @if let Some(error) = &timer.last_error {
-            p.note { span.state.bad { "The timer's message could not be stored after " (counted(timer.attempts.into(), "attempt")) ":" } code { (error) } }
+            p.note { span.state.bad { "The timer's message could not be stored after " (counted(timer.attempts.into(), "attempt")) ":" } (visitor.rights.error(error)) }
         }
         dl.facts #facts data-live {
             div { dt { "Due" } dd { (due(timer.deliver_at, timer.read_at)) } }
