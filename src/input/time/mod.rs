@@ -30,6 +30,11 @@ pub enum TimeError {
     /// The time zone is unknown, or its abbreviation has several meanings.
     #[error("the time zone {0:?} is unknown or ambiguous; use an offset such as +01:00 or a name such as Europe/Paris")]
     Zone(String),
+    /// Words follow the UTC offset, as in `05:00 -15 minutes`.
+    #[error(
+        "{0:?} is not a time zone, and a timestamp cannot be shifted; write the resulting time, or an age such as 15m"
+    )]
+    LeftOver(String),
     /// The local time is skipped or repeated when daylight saving time starts or ends.
     #[error("the clocks change at that local time; use an offset such as +01:00 instead of the zone's name")]
     ClockChange,
@@ -72,6 +77,18 @@ pub fn parse_in(text: &str, context: Context) -> Result<DateTime<Utc>, TimeError
         Err(_) => informal(text, context)?,
     };
     Some(at).filter(is_storable).ok_or(TimeError::OutOfRange)
+}
+
+/// Whether the text is a date, a timestamp or a Unix time, even an ambiguous one. Ages and words such as `today` are not.
+pub fn is_timestamp(text: &str) -> bool {
+    if text.len() > TEXT_BYTES_MAX || !text.contains(|c: char| c.is_ascii_digit()) {
+        return false;
+    }
+    match absolute(&text.to_ascii_lowercase(), Context::default()) {
+        Ok(_) | Err(TimeError::DayOrMonth | TimeError::ClockChange) => true,
+        Err(TimeError::Zone(_)) => text.contains(':'),
+        Err(_) => is_number(text) && unix(text).is_some(),
+    }
 }
 
 /// Whether the year has four digits. PostgreSQL accepts such a time, and arithmetic on it does not overflow.

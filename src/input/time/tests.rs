@@ -56,6 +56,21 @@ fn a_plus_that_became_a_space_is_restored() {
 }
 
 #[test]
+fn only_the_name_of_its_zone_may_follow_an_offset() {
+    assert_all(
+        "2031-03-14 22:00:00 +0530 IST|2031-03-14 19:30:00 +0300 +03|2031-03-14 17:30:00 +0100 CET m=+0.001|\
+         2031-03-14T17:30+01:00[GMT+01:00]|2031-03-14 17:30 +01:00 Europe/Paris",
+        "2031-03-14T16:30:00Z",
+    );
+    for words in
+        ["-15 minutes", "-5 min", "+1 day", "10 minutes ago", "utc -1 h", "+0100 cet -2 days", "+01:00[cet] ago"]
+    {
+        let error = TimeError::LeftOver(words.to_owned());
+        assert_eq!(parse_in(&format!("2031-03-14 05:00 {words}"), context()), Err(error));
+    }
+}
+
+#[test]
 fn the_context_supplies_the_zone() {
     let tokyo = Context { zone: FixedOffset::east_opt(9 * 3_600).unwrap(), ..context() };
     assert_eq!(parse_in("2031-03-14T09:00", tokyo), Ok(at("2031-03-14T00:00:00Z")));

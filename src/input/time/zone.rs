@@ -7,7 +7,7 @@ use jiff::tz::AmbiguousOffset;
 
 use super::TimeError;
 use super::named_zone::NamedZone;
-use crate::input::quantity::digits;
+use crate::input::quantity::{digits, is_number};
 
 /// Returns the seconds east of UTC of the zone that `text` names, at the given local time.
 pub(super) fn seconds_east(text: &str, local: NaiveDateTime) -> Result<i32, TimeError> {
@@ -17,7 +17,10 @@ pub(super) fn seconds_east(text: &str, local: NaiveDateTime) -> Result<i32, Time
     let (sign, number) = zone.strip_prefix('-').map_or(('+', zone.trim_prefix('+')), |number| ('-', number));
     if digits(number) > 0 {
         // Go and Java print the zone's name after the offset. Only the offset is used.
-        let number = number.split([' ', '[']).next().unwrap_or(number);
+        let (number, rest) = number.split_at(number.find([' ', '[']).unwrap_or(number.len()));
+        if !is_label(rest.trim()) {
+            return Err(TimeError::LeftOver(text.to_owned()));
+        }
         // jiff needs two digits for the hours, which `UTC+1` lacks.
         let offset = format!("{sign}{}{number}", if digits(number) == 1 { "0" } else { "" });
         let offset = DateTimeParser::new().parse_time_zone(offset).and_then(|zone| zone.to_fixed_offset());
@@ -30,6 +33,22 @@ pub(super) fn seconds_east(text: &str, local: NaiveDateTime) -> Result<i32, Time
         AmbiguousOffset::Unambiguous { offset } => Ok(offset.seconds()),
         AmbiguousOffset::Gap { .. } | AmbiguousOffset::Fold { .. } => Err(TimeError::ClockChange),
     }
+}
+
+/// Whether the text after an offset is empty, or only names the zone.
+fn is_label(text: &str) -> bool {
+    /// Abbreviations in the time zone database that [`abbreviation`] does not resolve.
+    const OTHERS: [&str; 10] = ["cat", "chst", "hdt", "ist", "met", "mest", "sst", "wib", "wit", "wita"];
+    // Go appends the reading of its monotonic clock, and repeats the offset for a zone without an abbreviation.
+    let text = text.rsplit_once(" m=+").filter(|(_, clock)| is_number(clock)).map_or(text, |(before, _)| before);
+    let name = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let offset = name.trim_prefix("utc").trim_prefix("gmt").strip_prefix(['+', '-']);
+    let is_offset = offset.is_some_and(|offset| is_number(&offset.replace(':', "")));
+    text.is_empty()
+        || is_offset
+        || OTHERS.contains(&name)
+        || abbreviation(name).is_some()
+        || NamedZone::find(name).is_some()
 }
 
 /// Returns the minutes east of UTC for a zone abbreviation, as PostgreSQL defines it. IST is omitted, because India,
