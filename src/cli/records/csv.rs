@@ -1,14 +1,17 @@
 //! CSV as spreadsheets and databases export it. Each row becomes a JSON object whose values are strings.
 //!
-//! Values are never read as numbers, because `007` and `1,250` would change. Wrong quoting is an error with a line
-//! number: a lenient parser would silently join the rest of the file into one field.
+//! Values are never read as numbers, because `007` and `1,250` would change. This module finds the header and the
+//! separator, and [`Splitter`] splits each row.
 
 use std::collections::VecDeque;
 
 use clap::Args;
 use serde_json::{Map, Value};
+use uuid::Uuid;
 
+use super::fields::{Split, Splitter};
 use super::{BadInput, Lines, Record, Records};
+use crate::input::time::is_timestamp;
 
 const SEPARATORS: [char; 4] = ['\t', ',', ';', '|'];
 /// The size limit of a row. Without it, a missing closing quote would pull the rest of the input into one row.
@@ -17,6 +20,8 @@ const ROW_BYTES_MAX: usize = 64 << 20;
 const LOOKAHEAD_ROWS: usize = 100;
 /// A first value like these in a table of one column is probably the real header, below a title.
 const USUAL_COLUMNS: [&str; 10] = ["id", "uuid", "key", "name", "email", "e-mail", "url", "sku", "phone", "value"];
+/// The name of an unnamed first column, in which pandas and R write the labels of their rows.
+const INDEX: &str = "index";
 
 #[derive(Clone, Debug, Default, Args)]
 #[group(id = "csv_options")]
@@ -30,11 +35,18 @@ pub struct Options {
     /// Column names for CSV input that has no header row, such as id,name,total
     #[arg(long, value_name = "NAMES", requires = "csv", value_delimiter = ',')]
     pub columns: Vec<String>,
+    /// Confirm that the first row of the CSV input is its header, although it looks like data, such as dates or numbers
+    #[arg(long, requires = "csv", conflicts_with = "columns")]
+    pub has_header: bool,
 }
 
 fn separator(text: &str) -> Result<char, &'static str> {
     let character = if text == "\\t" || text.eq_ignore_ascii_case("tab") { Some('\t') } else { text.parse().ok() };
-    character.filter(|c| !matches!(c, '"' | '\n' | '\r')).ok_or("expected one character, or \"tab\"")
+    character.filter(can_separate).ok_or("expected one ASCII character, or \"tab\"")
+}
+
+fn can_separate(character: &char) -> bool {
+    character.is_ascii() && !matches!(character, '"' | '\n' | '\r')
 }
 
 pub(super) struct Rows {
@@ -42,9 +54,9 @@ pub(super) struct Rows {
     options: Options,
     /// Lines that were read but not yet consumed.
     ahead: VecDeque<String>,
-    /// The field separator. If the header has only one column, this lists all common separators, so that a data row
-    /// with several fields is detected and rejected.
-    separators: Vec<char>,
+    splitter: Splitter,
+    /// The field separator. It is `None` if the header has only one column.
+    separator: Option<char>,
     /// Column names. Empty until the header has been read.
     names: Vec<String>,
     /// Whether to trim spaces around unquoted values. It is set if a column name in the header has surrounding spaces.
@@ -83,8 +95,7 @@ impl Records for Rows {
                 other => other,
             })?;
         }
-        let separators = self.separators.clone();
-        while let Some(row) = self.row_at(0, &separators)? {
+        while let Some(row) = self.next_row()? {
             self.ahead.drain(..row.end);
             if !row.is_empty() {
                 let record = self.record(row)?;
@@ -107,7 +118,8 @@ impl Rows {
             lines,
             options,
             ahead: VecDeque::new(),
-            separators: Vec::new(),
+            splitter: Splitter::default(),
+            separator: None,
             names: Vec::new(),
             is_padded: false,
             header_line: None,
@@ -118,7 +130,8 @@ impl Rows {
     /// The line and name of a header of one column. Unless the user chose that line, it may be a title.
     fn unconfirmed_header(&self) -> Option<(usize, &str)> {
         let (name, others) = self.names.split_first()?;
-        let is_doubtful = self.options.skip_lines.is_none() && others.iter().all(String::is_empty);
+        let is_confirmed = self.options.has_header || self.options.skip_lines.is_some();
+        let is_doubtful = !is_confirmed && others.iter().all(String::is_empty);
         self.header_line.filter(|_| is_doubtful).map(|line| (line, name.as_str()))
     }
 
@@ -131,7 +144,7 @@ impl Rows {
         };
         let is_set_apart = line > header + 1 && name.contains(' ');
         if is_set_apart || (is_usual(value) && !is_usual(name)) {
-            let advice = format!("Pass --skip-lines {header}, or --skip-lines 0 if it is the header");
+            let advice = format!("Pass --skip-lines {header}, or --has-header if it is the header");
             return Err(invalid(header, format!("{name:?} looks like a title. {advice}")));
         }
         Ok(())
@@ -139,11 +152,11 @@ impl Rows {
 
     fn read_header(&mut self) -> Result<(), BadInput> {
         let declared = self.skip_preamble()?;
-        self.separators = match self.options.separator.or(declared) {
-            Some(separator) => vec![separator],
+        self.separator = match self.options.separator.or(declared) {
             None => self.detect_separator()?,
+            chosen => chosen,
         };
-        let Some(header) = self.row_at(0, &self.separators.clone())? else { return Ok(()) };
+        let Some(header) = self.next_row()? else { return Ok(()) };
         let has_header = self.options.columns.is_empty();
         let names = if has_header { &header.fields } else { &self.options.columns };
         self.is_padded = has_header && names.iter().any(|name| name != name.trim());
@@ -153,12 +166,12 @@ impl Rows {
             return Err(invalid(header.line, format!("two columns are named {name:?}")));
         }
         if has_header {
-            if self.names.first().is_some_and(|name| {
-                name.starts_with(|c: char| c.is_ascii_digit()) && !name.contains(char::is_alphabetic)
-            }) {
-                let cause = "this row starts with a number, so it looks like data and not like a header. \
-                             Name the columns with --columns";
-                return Err(invalid(header.line, cause.to_owned()));
+            if let Some(sign) = sign_of_data(&self.names).filter(|_| !self.options.has_header) {
+                let cause = format!(
+                    "this row {sign}, so it looks like data and not like a header. \
+                     Name the columns with --columns, or confirm the header with --has-header"
+                );
+                return Err(invalid(header.line, cause));
             }
             self.header_line = Some(header.line);
             self.ahead.drain(..header.end);
@@ -173,7 +186,9 @@ impl Rows {
         while let Some(line) = self.line_at(0)? {
             let is_empty = line.chars().all(|c| c.is_whitespace() || SEPARATORS.contains(&c));
             match line.trim_start_matches('"').split_at_checked(4) {
-                Some((start, rest)) if start.eq_ignore_ascii_case("sep=") => declared = rest.chars().next(),
+                Some((start, rest)) if start.eq_ignore_ascii_case("sep=") => {
+                    declared = rest.chars().next().filter(can_separate)
+                }
                 // PowerShell's Export-Csv writes the type of the objects first.
                 _ if is_empty || line.starts_with("#TYPE ") => {}
                 _ => break,
@@ -185,19 +200,19 @@ impl Rows {
 
     /// Detects the CSV separator from the header. If several characters could be the separator, it picks the one that
     /// splits the first data row into as many fields as the header.
-    fn detect_separator(&mut self) -> Result<Vec<char>, BadInput> {
+    fn detect_separator(&mut self) -> Result<Option<char>, BadInput> {
         let mut candidates = Vec::new();
         for separator in SEPARATORS {
-            match self.row_at(0, &[separator]) {
+            match self.row_at(0, separator) {
                 Ok(Some(header)) if header.fields.len() > 1 => candidates.push((separator, header)),
                 Err(error @ BadInput::Unreadable(_)) => return Err(error),
                 _ => {}
             }
         }
         let line = match &candidates[..] {
-            [] => return Ok(SEPARATORS.to_vec()),
+            [] => return Ok(None),
             // If the header contains a tab, choose the tab: unlike a comma, it is never part of a column name.
-            [(separator, _)] | [(separator @ '\t', _), ..] => return Ok(vec![*separator]),
+            [(separator, _)] | [(separator @ '\t', _), ..] => return Ok(Some(*separator)),
             [(_, header), ..] => header.line,
         };
         let mut fitting = Vec::new();
@@ -208,8 +223,8 @@ impl Rows {
             };
             fitting.extend((width == Some(header.fields.len())).then_some(*separator));
         }
-        if fitting.len() == 1 {
-            return Ok(fitting);
+        if let [separator] = fitting[..] {
+            return Ok(Some(separator));
         }
         let found: Vec<String> = candidates.iter().map(|(separator, _)| format!("{separator:?}")).collect();
         Err(invalid(line, format!("the separator could be {}. Choose one with --separator", found.join(" or "))))
@@ -217,7 +232,7 @@ impl Rows {
 
     fn width_of_next_row(&mut self, mut start: usize, separator: char) -> Option<usize> {
         for _ in 0..LOOKAHEAD_ROWS {
-            let row = self.row_at(start, &[separator]).ok()??;
+            let row = self.row_at(start, separator).ok()??;
             if !row.is_empty() {
                 return Some(row.fields.len());
             }
@@ -259,6 +274,8 @@ impl Rows {
         for (index, (name, field)) in self.names.iter().zip(fields).enumerate() {
             if !name.is_empty() {
                 object.insert(name.clone(), field.into());
+            } else if index == 0 && !field.is_empty() && !self.names.iter().any(|name| name == INDEX) {
+                object.insert(INDEX.to_owned(), field.into());
             } else if !field.is_empty() {
                 let cause = format!(
                     "column {} has a value, but no name in the header. \
@@ -279,57 +296,70 @@ impl Rows {
         Ok(self.ahead.get(index).cloned())
     }
 
+    /// Parses the first row of the lookahead buffer, without consuming it. Below a header of one column, it tries all
+    /// common separators, so that a row with several fields is detected and rejected.
+    fn next_row(&mut self) -> Result<Option<Row>, BadInput> {
+        if let Some(separator) = self.separator {
+            return self.row_at(0, separator);
+        }
+        let line = self.line_at(0)?.unwrap_or_default();
+        let present = SEPARATORS.into_iter().filter(|separator| line.contains(*separator));
+        let wide = present.filter_map(|separator| self.row_at(0, separator).ok()?).find(|row| row.fields.len() > 1);
+        wide.map_or_else(|| self.row_at(0, ','), |row| Ok(Some(row)))
+    }
+
     /// Parses the CSV row that begins at line `start` of the lookahead buffer, without consuming it.
-    fn row_at(&mut self, start: usize, separators: &[char]) -> Result<Option<Row>, BadInput> {
+    fn row_at(&mut self, start: usize, separator: char) -> Result<Option<Row>, BadInput> {
         let Some(mut text) = self.line_at(start)? else { return Ok(None) };
-        let line = self.lines.count - self.ahead.len() + start + 1;
-        let is_space = |c: char| c == ' ' && !separators.contains(&c);
-        let (mut fields, mut end, mut at, mut bytes) = (Vec::new(), start + 1, 0, 0);
+        let (line, mut end) = (self.lines.count - self.ahead.len() + start + 1, start + 1);
         loop {
-            if let Some(quoted) = text[at..].trim_start_matches(is_space).strip_prefix('"') {
-                let mut field = String::new();
-                at = text.len() - quoted.len();
-                loop {
-                    if let Some(after) = unquote(&text[at..], &mut field) {
-                        at = text.len() - after.trim_start_matches(is_space).len();
-                        break;
-                    }
-                    // Add the overhead of a `String` per line, so that endless empty lines also reach `ROW_BYTES_MAX`.
-                    bytes += text.len() + size_of::<String>();
-                    let next = self.line_at(end)?.filter(|_| bytes <= ROW_BYTES_MAX);
-                    text = next.ok_or_else(|| invalid(line, "a quoted field has no closing quote".to_owned()))?;
-                    (end, at) = (end + 1, 0);
-                    field.push('\n');
-                }
-                fields.push(field);
-            } else {
-                let field = text[at..].split(separators).next().unwrap_or_default();
-                at += field.len();
-                fields.push(if self.is_padded { field.trim() } else { field }.to_owned());
-            }
-            match text[at..].chars().next() {
-                None => return Ok(Some(Row { line, fields, end })),
-                Some(separator) if separators.contains(&separator) => at += separator.len_utf8(),
-                Some(other) => {
+            match self.splitter.split(&text, separator, self.is_padded)? {
+                Split::Fields(fields) => return Ok(Some(Row { line, fields, end })),
+                Split::Stray(other) => {
                     let cause = format!(
                         "unexpected {other:?} after a closing quote. Inside a quoted field, write a quote as \"\""
                     );
                     return Err(invalid(line, cause));
                 }
+                // Splitting again after every line would take quadratic time, so wait for a quote that is not doubled.
+                Split::Unclosed => loop {
+                    // Add the overhead of a `String` per line, so that endless empty lines also reach `ROW_BYTES_MAX`.
+                    let bytes = text.len() + (end - start) * size_of::<String>();
+                    let next = self.line_at(end)?.filter(|_| bytes <= ROW_BYTES_MAX);
+                    let next = next.ok_or_else(|| invalid(line, "a quoted field has no closing quote".to_owned()))?;
+                    text.extend(["\n", &next]);
+                    end += 1;
+                    if next.replace("\"\"", "").contains('"') {
+                        break;
+                    }
+                },
             }
         }
     }
 }
 
-/// Reads the inside of a quoted CSV field from `text` into `field`, and returns the text after the closing quote.
-/// Returns `None` if the field continues on the next line.
-fn unquote<'a>(mut text: &'a str, field: &mut String) -> Option<&'a str> {
-    while let Some((before, after)) = text.split_once('"') {
-        field.push_str(before);
-        let Some(rest) = after.strip_prefix('"') else { return Some(after) };
-        field.push('"');
-        text = rest;
+/// Says why a row of column names is more likely the first row of data. Whole numbers after a name are usually years.
+fn sign_of_data(names: &[String]) -> Option<String> {
+    let is_number = |name: &str| {
+        let unsigned = name.trim_start_matches(['-', '+', '.']);
+        unsigned.starts_with(|c: char| c.is_ascii_digit()) && !name.contains(char::is_alphabetic)
+    };
+    let is_fraction = |name: &str| {
+        let has_point = name.contains(['.', ',']) && name.ends_with(|c: char| c.is_ascii_digit());
+        has_point && name.replace(['.', ','], "").parse::<f64>().is_ok()
+    };
+    let mut named = names.iter().filter(|name| !name.is_empty());
+    let starts_with_number = names.first().is_some_and(|name| is_number(name));
+    if starts_with_number || (named.clone().next().is_some() && named.clone().all(|name| is_number(name))) {
+        return Some("starts with a number".to_owned());
     }
-    field.push_str(text);
-    None
+    named.find_map(|name| {
+        let kind = match name {
+            _ if is_timestamp(name) => "timestamp",
+            _ if Uuid::try_parse(name).is_ok() => "UUID",
+            _ if is_fraction(name) => "decimal fraction",
+            _ => return None,
+        };
+        Some(format!("has the {kind} {name:?}"))
+    })
 }

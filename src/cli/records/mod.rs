@@ -1,6 +1,7 @@
 //! Splits a file or stream into records, and converts each record to JSON. Only one record is in memory at a time.
 
 pub mod csv;
+mod fields;
 mod json;
 #[cfg(test)]
 mod tests;

@@ -151,7 +151,10 @@ fn ambiguous_csv_is_rejected_and_an_option_resolves_it() {
         ("a,b\n1,2,3\n", 0, &["line 2", "is 3"]),
         ("a,b\n1,2\na,b\n", 1, &["line 3", "repeated"]),
         ("a, a\n1,2\n", 0, &["line 1", "\"a\""]),
-        (",a\n0,2\n", 0, &["line 2", "column 1"]),
+        ("a,,b\n0,1,2\n", 0, &["line 2", "column 2"]),
+        (",index\n0,2\n", 0, &["line 2", "column 1"]),
+        ("a,b\n1,\"open\n2,\"x\"\n", 0, &["line 2", "after a closing quote"]),
+        ("a,b\n1,\"ends with \"\"\n", 0, &["line 2", "no closing quote"]),
     ] {
         assert_rejected(text, &csv(), good, words);
     }
@@ -161,6 +164,43 @@ fn ambiguous_csv_is_rejected_and_an_option_resolves_it() {
     assert_eq!(with(title, Options { skip_lines: Some(1), ..Options::default() }), [r#"3:{"a":"1","b,c":"2"}"#]);
     let columns = Options { columns: vec!["x".to_owned(), "y".to_owned()], ..Options::default() };
     assert_eq!(with(no_header, columns), [r#"1:{"x":"1","y":"2"}"#]);
+}
+
+#[test]
+fn quotes_may_have_spaces_around_them() {
+    let found = records("a,b,c\n \"x, \" , \"\"\"y\n\"\"\n\",\"\"  \n", &csv());
+    assert_eq!(found, [r#"2:{"a":"x, ","b":"\"y\n\"\n","c":""}"#]);
+}
+
+#[test]
+fn the_unnamed_first_column_of_pandas_and_r_is_the_index() {
+    for text in [",city\n0,Bonn\n", "\"\",\"city\"\n\"0\",\"Bonn\"\n"] {
+        assert_eq!(records(text, &csv()), [r#"2:{"index":"0","city":"Bonn"}"#]);
+    }
+    assert_eq!(records(",city\n,Bonn\n", &csv()), [r#"2:{"city":"Bonn"}"#]);
+}
+
+#[test]
+fn a_header_that_looks_like_data_needs_a_confirmation() {
+    for (header, sign) in [
+        ("ann;2031-03-14T16:30:00Z", "timestamp"),
+        ("ann;03/04/2031 10:00", "timestamp"),
+        ("ann;2031-03-14", "timestamp"),
+        ("ann;1931272200", "timestamp"),
+        ("ann;f47ac10b-58cc-4372-a567-0e02b2c3d479", "UUID"),
+        ("ann;19.99", "decimal fraction"),
+        ("ann;-0.5", "decimal fraction"),
+        ("ann;\"1,5\"", "decimal fraction"),
+        ("-1;2", "number"),
+        (";2", "number"),
+    ] {
+        let text = format!("{header}\nx;y\n");
+        assert_rejected(&text, &csv(), 0, &["line 1", sign, "--columns", "--has-header"]);
+        let confirmed = records(&text, &Format::Csv(Options { has_header: true, ..Options::default() }));
+        assert!(confirmed.len() == 1 && confirmed[0].starts_with("2:{"), "{confirmed:?}");
+    }
+    let found = records("Country,2019,2020,today,15m,No.,Inf.\nPeru,1,2,3,4,5,6\n", &csv());
+    assert!(found[0].starts_with(r#"2:{"Country":"Peru","2019":"1""#), "{found:?}");
 }
 
 #[test]
