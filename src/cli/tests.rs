@@ -31,7 +31,7 @@ A time can be a date (`2030-01-31`), a timestamp (`2030-01-31 14:00`, `2030-01-3
 (`@1896098400`) or an age (`1h30m`). A time without a zone is in UTC, like the times that the commands print. A duration is
 written like `500ms`, `90s`, `1h30m` or `2d`.
 
-Files and standard input can be in UTF-8 or UTF-16, with or without a byte order mark, and with LF, CRLF or CR line ends.
+Files and standard input can be in UTF-8, or in UTF-16 with a byte order mark, and have LF, CRLF or CR line ends.
 
 The commands send and print JSON data without rounding its numbers or reordering its fields. They print control
 characters as escape sequences, so that stored data cannot affect your terminal.

@@ -1,10 +1,10 @@
-//! Decodes text files as editors and shells save them: UTF-8 or UTF-16, with or without a byte order mark, with any
-//! line ends. Other encodings are rejected, because the same byte is a different letter in each legacy code page.
+//! Decodes text files as editors and shells save them: UTF-8, or UTF-16 with a byte order mark, with any line
+//! ends. Other encodings are rejected, because the same byte is a different letter in each legacy code page.
 
 use std::borrow::Cow;
 use std::io::{self, BufRead, Read};
 
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
 const CHUNK_BYTES: usize = 1 << 18;
 
@@ -16,27 +16,29 @@ pub enum TextError {
     /// The first bytes are the signature of another format.
     #[error("the input is {0}, but UTF-8 or UTF-16 text is expected")]
     Format(&'static str),
+    #[error("the input has a NUL byte, so it is binary, or UTF-16 without a byte order mark; save it as UTF-8")]
+    Nul,
 }
 
 /// Returns the encoding of a text that begins with `start`, and the length of its byte order mark.
 fn encoding_of(start: &[u8]) -> Result<(&'static Encoding, usize), TextError> {
-    // UTF-16 without a byte order mark is recognised by the zero byte in each ASCII character.
-    let (pairs, _) = start[..start.len().min(256)].as_chunks::<2>();
-    let has_zeros = |side: usize| pairs.iter().filter(|pair| pair[side] == 0).count() * 2 > pairs.len();
-    let unmarked = match start {
-        [_, _, 0, 0, ..] | [0, 0, ..] => return Err(TextError::Format("UTF-32")),
-        [0x1F, 0x8B, ..] => return Err(TextError::Format("compressed with gzip")),
-        [b'P', b'K', 3, 4, ..] => return Err(TextError::Format("a ZIP archive or an Excel workbook")),
-        _ if has_zeros(1) => UTF_16LE,
-        _ if has_zeros(0) => UTF_16BE,
-        _ => UTF_8,
-    };
-    Ok(Encoding::for_bom(start).unwrap_or((unmarked, 0)))
+    match start {
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => Err(TextError::Format("UTF-32")),
+        [0x1F, 0x8B, ..] => Err(TextError::Format("compressed with gzip")),
+        [b'P', b'K', 3, 4, ..] => Err(TextError::Format("a ZIP archive or an Excel workbook")),
+        _ => Ok(Encoding::for_bom(start).unwrap_or((UTF_8, 0))),
+    }
+}
+
+/// UTF-16 without a byte order mark is often valid UTF-8, and only its NUL bytes show that it would be misread.
+fn refuse_nul(encoding: &'static Encoding, bytes: &[u8]) -> Result<(), TextError> {
+    if encoding == UTF_8 && bytes.contains(&0) { Err(TextError::Nul) } else { Ok(()) }
 }
 
 /// Decodes a whole buffer and removes its leading byte order marks. Line ends are unchanged, and UTF-8 is not copied.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     let (encoding, mark) = encoding_of(bytes)?;
+    refuse_nul(encoding, bytes)?;
     let marks = bytes.chunks(mark.max(1)).take_while(|chunk| *chunk == &bytes[..mark]).count();
     encoding.decode_without_bom_handling_and_without_replacement(&bytes[marks * mark..]).ok_or_else(|| {
         let line = Reader::new(bytes).bytes().map_while(Result::ok).filter(|byte| *byte == b'\n').count() + 1;
@@ -53,7 +55,7 @@ pub fn read_file(path: &std::path::Path) -> io::Result<String> {
 /// concatenated files have several.
 ///
 /// The reader never waits for more input while it has text to return. It returns all text before an invalid byte, and
-/// then an error that wraps a [`TextError`].
+/// then an error that wraps a [`TextError`]. It returns nothing of a chunk with a NUL byte.
 pub struct Reader<R> {
     source: io::BufReader<R>,
     decoder: Option<Decoder>,
@@ -102,6 +104,10 @@ impl<R: Read> Reader<R> {
             self.decoder = Some(encoding_of(&self.raw).map_err(io::Error::other)?.0.new_decoder_without_bom_handling());
         }
         let Some(decoder) = &mut self.decoder else { return Ok(()) };
+        if let Err(error) = refuse_nul(decoder.encoding(), &self.raw) {
+            self.end = Some(Err(error));
+            return Ok(());
+        }
         let mut text = String::with_capacity(self.raw.len() * 2 + 8);
         let (result, _) = decoder.decode_to_string_without_replacement(&self.raw, &mut text, length == 0);
         self.raw.clear();
@@ -187,7 +193,7 @@ mod tests {
             .flat_map(|mark| ["\n", "\r\n", "\r"].map(|end| (mark, end)))
         {
             let saved = CLEAN.replace('\n', line_end);
-            for bytes in encodings(&format!("{mark}{saved}")) {
+            for bytes in encodings(&format!("{mark}{saved}")).into_iter().take(if mark.is_empty() { 1 } else { 3 }) {
                 assert_eq!(decode(&bytes).unwrap(), saved);
                 assert_eq!(io::read_to_string(Reader::new(Trickle(&bytes))).unwrap(), CLEAN, "{bytes:?}");
                 assert_eq!(io::read_to_string(Reader::new(&bytes.repeat(2)[..])).unwrap(), CLEAN.repeat(2));
@@ -204,6 +210,16 @@ mod tests {
         let mut lines = Reader::new(&bytes[..]).lines().map(|line| line.map_err(|error| error.to_string()));
         let expected = [Ok("one".to_owned()), Ok("two".to_owned()), Err(error.to_string())];
         assert_eq!([(); 3].map(|()| lines.next().unwrap()), expected);
+    }
+
+    #[test]
+    fn utf16_without_a_byte_order_mark_gives_no_text() {
+        for text in ["door\r\nopen\r\n", "дверь\r\nоткрыта\r\n"] {
+            for bytes in &encodings(text)[1..] {
+                assert_eq!(decode(bytes), Err(TextError::Nul));
+                assert_eq!(Reader::new(&bytes[..]).fill_buf().unwrap_err().to_string(), TextError::Nul.to_string());
+            }
+        }
     }
 
     #[test]

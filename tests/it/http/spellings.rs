@@ -4,15 +4,11 @@ use serde_json::json;
 
 use crate::harness::{Pop, TestBroker};
 
-/// The text as UTF-8 with a byte order mark, and as UTF-16 in both byte orders with and without one.
+/// The text as UTF-8 with a byte order mark, and as UTF-16 in both byte orders.
 fn encodings(text: &str) -> Vec<Vec<u8>> {
     let marked = format!("\u{feff}{text}");
-    let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-    let mut all = vec![marked.clone().into_bytes()];
-    for text in [text, &marked] {
-        all.extend([utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)]);
-    }
-    all
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+    vec![marked.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +32,7 @@ async fn bodies_in_any_unicode_encoding_work_and_legacy_encodings_are_named() {
 
     let mut ack = json!({"consumerGroup": "g", "transaction_id": "crème", "leaseId": popped.lease_id});
     ack["partitionId"] = popped.messages[0].item("completed")["partitionId"].take();
-    let acked = broker.post("/api/v1/ack", encodings(&ack.to_string()).remove(3)).await;
+    let acked = broker.post("/api/v1/ack", encodings(&ack.to_string()).remove(1)).await;
     assert_eq!(acked.expect(200).json()[0]["success"], true);
 
     for (path, body) in [
@@ -53,6 +49,8 @@ async fn bodies_in_any_unicode_encoding_work_and_legacy_encodings_are_named() {
             let reply = broker.post(&path, bytes).await;
             assert!(matches!(reply.status, 200 | 201), "{path}: {}", reply.text);
         }
+        let unmarked = broker.post(&path, encodings(&body).remove(1).split_off(2)).await.expect(400);
+        assert!(unmarked.text.contains("without a byte order mark"), "{path}: {}", unmarked.text);
         let latin1: Vec<u8> = body.chars().map(|c| u8::try_from(c).unwrap()).collect();
         let reply = broker.post(&path, latin1).await.expect(400);
         assert!(reply.text.contains("line 2 is not valid UTF-8"), "{path}: {}", reply.text);
