@@ -10,10 +10,11 @@
 
 use chrono::{DateTime, NaiveDateTime, SubsecRound, TimeDelta, Utc};
 use croner::Cron;
+use croner::parser::CronParser;
 use jiff::tz::{AmbiguousOffset, Offset};
 use thiserror::Error;
 
-use super::cron_syntax;
+use super::stored_cron;
 use crate::input::time::named_zone::NamedZone;
 
 const SECOND: TimeDelta = TimeDelta::seconds(1);
@@ -31,16 +32,26 @@ pub struct ZonedCron {
 pub enum CronError {
     #[error("cron: {0}")]
     Expression(#[from] croner::CronError),
+    #[error(
+        "cron: in a range of one day or before L, write Sunday as 0, such as 0, 0L or 6L,0L. Timers of earlier \
+         releases keep another meaning of this spelling"
+    )]
+    Sunday,
     #[error("timeZone must be an IANA time zone name, such as Europe/Berlin")]
     Zone,
 }
 
 impl ZonedCron {
-    /// Parses an expression and the name of an IANA time zone.
+    /// Checks an expression that a user wants to schedule. Stored expressions may have forms that this refuses.
+    pub fn check_new(expression: &str) -> Result<(), CronError> {
+        read(expression)?;
+        if stored_cron::misreads_sunday(expression) { Err(CronError::Sunday) } else { Ok(()) }
+    }
+
+    /// Parses a stored or checked expression, and the name of an IANA time zone.
     pub fn parse(expression: &str, zone: &str) -> Result<ZonedCron, CronError> {
-        let cron: Cron = cron_syntax::to_strict(expression)?.parse()?;
-        // The zone name must be spelled exactly. Release 0.7.0 also reads the stored name, and rejects any other
-        // spelling.
+        let cron = read(stored_cron::rewrite(expression).as_deref().unwrap_or(expression))?;
+        // The zone name must be spelled exactly, because release 0.8.0 also reads it, and rejects any other spelling.
         let zone = NamedZone::find(zone).filter(|found| found.name() == Some(zone)).ok_or(CronError::Zone)?;
         let matches_every_hour = (0..24).all(|hour| matches!(cron.pattern.hour_match(hour), Ok(true)));
         Ok(ZonedCron { cron, zone, matches_every_hour })
@@ -113,6 +124,11 @@ impl ZonedCron {
         }
         after
     }
+}
+
+fn read(expression: &str) -> Result<Cron, croner::CronError> {
+    // This allows steps that start at a single value, such as `0/15`.
+    CronParser::builder().sloppy_ranges(true).build().parse(expression)
 }
 
 fn instant(local: NaiveDateTime, offset: Offset) -> DateTime<Utc> {

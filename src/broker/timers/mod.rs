@@ -6,13 +6,13 @@
 pub mod alarm;
 pub mod changes;
 pub mod cron;
-mod cron_syntax;
 pub mod delayed;
 mod failures;
 pub mod fire;
 mod plan;
 pub mod repeat;
 pub mod staged;
+mod stored_cron;
 mod target;
 
 use std::collections::HashSet;

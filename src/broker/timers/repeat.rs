@@ -78,10 +78,13 @@ impl Repeat {
         Repeat::parse(text).map_or_else(|| Some("repeat is not a schedule".to_owned()), |repeat| repeat.syntax_error())
     }
 
-    /// Returns an error message if the schedule is invalid, or would never fire.
+    /// Returns an error message if a new schedule is invalid, or would never fire.
     pub fn validation_error(&self) -> Option<String> {
         let never_fires = || self.next(Utc::now()).is_none();
-        self.syntax_error().or_else(|| never_fires().then(|| "cron: the expression matches no future time".to_owned()))
+        let refusal = || ZonedCron::check_new(self.cron.as_ref()?).err().map(|error| error.to_string());
+        self.syntax_error()
+            .or_else(refusal)
+            .or_else(|| never_fires().then(|| "cron: the expression matches no future time".to_owned()))
     }
 
     fn syntax_error(&self) -> Option<String> {
@@ -254,9 +257,30 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_that_the_previous_release_cannot_parse_is_refused() {
-        for cron in ["@midnight", "0 0 LW * *", "*,5 * * * *", "0 0 * * 1-5L", "/5 * * * *", "0 0 15WEEKS * *"] {
-            assert!(repeat(&format!(r#"{{"cron":"{cron}"}}"#)).validation_error().is_some(), "{cron}");
+    fn a_new_expression_fires_on_the_days_that_it_names() {
+        for (cron, expected) in [
+            ("@midnight", "2027-01-02T00:00"),
+            ("0/15 * * * *", "2027-01-01T00:15"),
+            ("0 0 LW * *", "2027-01-29T00:00"),
+            ("0 0 * * 1-5L", "2027-01-25T00:00"),
+            ("0 0 * * SUN#L", "2027-01-31T00:00"),
+            ("0 0 * * 6L,0L", "2027-01-30T00:00"),
+            ("0 0 * * SAT-SUN", "2027-01-02T00:00"),
+        ] {
+            let repeat = repeat(&format!(r#"{{"cron":"{cron}"}}"#));
+            assert_eq!(repeat.validation_error(), None, "{cron}");
+            assert_eq!(repeat.next(at("2027-01-01T00:00:00Z")), Some(at(&format!("{expected}:00Z"))), "{cron}");
+        }
+    }
+
+    #[test]
+    fn an_expression_that_would_fire_on_other_days_is_readable_but_cannot_be_set() {
+        for days in
+            ["* * sun-sun", "* * SAT-SUN#L", "15 * 7L", "* * 1,7#L", "* JANFEB *", "* * SUN6", "* * JAN", "5, * *"]
+        {
+            let text = format!(r#"{{"cron":"0 9 {days}"}}"#);
+            assert_eq!(Repeat::stored_error(&text), None, "{days}");
+            assert!(repeat(&text).validation_error().is_some(), "{days}");
         }
     }
 

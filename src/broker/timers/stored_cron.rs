@@ -1,16 +1,12 @@
-//! Defines which cron expressions Regent accepts, by rewriting them in the strict syntax of the `croner` crate.
+//! Keeps the times of the cron expressions that releases up to 0.8.0 stored, by rewriting them for the `croner` crate.
 //!
-//! Expressions are stored, so their meaning must not follow that crate's changes. Regent's syntax differs from it:
+//! Databases and exports do not say which release stored an expression, so a text has one meaning for all of them. Those
+//! releases differ from `croner`:
 //!
-//! - A step may start at a single value, and then runs to the field's maximum, which is 7 (Sunday) for weekdays.
-//! - `*/n` counts years from 1.
-//! - A name stands for its number in any field.
-//! - Empty list entries, text after `W` and text before a weekday's final `L` are ignored.
-//! - The weekday entries `L` and `7L` match no day.
-//! - `@midnight`, `LW`, `*` in a list and `L` after a range without `#` are refused. Release 0.7.0 can run on the same
-//!   database, and deletes a timer whose expression it cannot parse.
-
-use croner::CronError;
+//! - A weekday step from a single value runs to 7 (Sunday), and `*/n` counts years from 1. This also holds for new timers.
+//! - A name stands for its number in any field. Empty list entries, text after `W` and text before a weekday's final `L`
+//!   are ignored. `croner` refuses these forms in new timers.
+//! - `SUN-SUN` is every day, and 7 before `L` is no day. [`misreads_sunday`] finds these forms, which new timers must not use.
 
 /// `-SUN` comes first, because Sunday is 7 at the end of a range.
 #[rustfmt::skip]
@@ -19,29 +15,43 @@ const NAMES: [(&str, &str); 20] = [
     ("JAN", "1"), ("FEB", "2"), ("MAR", "3"), ("APR", "4"), ("MAY", "5"), ("JUN", "6"),
     ("JUL", "7"), ("AUG", "8"), ("SEP", "9"), ("OCT", "10"), ("NOV", "11"), ("DEC", "12"),
 ];
-const NICKNAMES: [&str; 6] = ["@YEARLY", "@ANNUALLY", "@MONTHLY", "@WEEKLY", "@DAILY", "@HOURLY"];
 /// The lowest and highest second, minute, hour, day, month, weekday and year.
 const BOUNDS: [(u16, u16); 7] = [(0, 59), (0, 59), (0, 23), (1, 31), (1, 12), (0, 7), (1, 5000)];
 const DAY: usize = 3;
 const WEEKDAY: usize = 5;
 
-/// Returns an expression that `croner` reads as the same schedule. It is left to `croner` to check the numbers.
-pub(super) fn to_strict(expression: &str) -> Result<String, CronError> {
-    let expression = expression.trim().to_uppercase();
-    if NICKNAMES.contains(&expression.as_str()) {
-        return Ok(expression);
-    }
-    let numeric = NAMES.iter().fold(expression, |text, (name, number)| text.replace(name, number));
-    let [second, minute, hour, day, month, weekday, year] = match numeric.split_whitespace().collect::<Vec<_>>()[..] {
-        [minute, hour, day, month, weekday] => ["0", minute, hour, day, month, weekday, "*"],
-        [second, minute, hour, day, month, weekday] => [second, minute, hour, day, month, weekday, "*"],
-        ref all => all.try_into().map_err(|_| CronError::InvalidPattern("expected 5 to 7 fields".to_owned()))?,
+/// Whether [`rewrite`] would give the expression other days than it names.
+pub(super) fn misreads_sunday(expression: &str) -> bool {
+    let upper = expression.to_uppercase();
+    let is_misread = |entry: &str| {
+        let last = entry.split(['#', 'L', '/']).next().and_then(|range| range.rsplit(['-', '+']).next());
+        entry.ends_with('L') && last.and_then(number) == Some(7)
     };
+    let has_last_seven = fields(&numeric(&upper)).is_some_and(|fields| fields[WEEKDAY].split(',').any(is_misread));
+    (upper.contains("SUN-SUN") || has_last_seven) && rewrite(expression).is_some()
+}
+
+fn numeric(expression: &str) -> String {
+    NAMES.iter().fold(expression.to_uppercase(), |text, (name, number)| text.replace(name, number))
+}
+
+fn fields(expression: &str) -> Option<[&str; 7]> {
+    match expression.split_whitespace().collect::<Vec<_>>()[..] {
+        [minute, hour, day, month, weekday] => Some(["0", minute, hour, day, month, weekday, "*"]),
+        [second, minute, hour, day, month, weekday] => Some([second, minute, hour, day, month, weekday, "*"]),
+        ref all => all.try_into().ok(),
+    }
+}
+
+/// Returns the expression with its stored meaning, or `None` for a form that only `croner` knows or that is invalid.
+pub(super) fn rewrite(expression: &str) -> Option<String> {
+    let numeric = numeric(expression);
+    let [second, minute, hour, day, month, weekday, year] = fields(&numeric)?;
     let (day, weekday) = (day.replace('?', "*"), weekday.replace('?', "*"));
     // With a leading `+`, a date must match both day fields instead of either.
     let needs_both = weekday.starts_with('+');
     let given = [second, minute, hour, &day, month, weekday.trim_prefix('+'), year];
-    let mut fields = (0..).zip(given).map(|(nth, field)| strict_field(nth, field)).collect::<Result<Vec<_>, _>>()?;
+    let mut fields = (0..).zip(given).map(|(nth, field)| strict_field(nth, field)).collect::<Option<Vec<_>>>()?;
     for (one, other) in [(DAY, WEEKDAY), (WEEKDAY, DAY)] {
         // A day field that matches nothing leaves the choice to the other one.
         if fields[one].is_empty() && !needs_both && !matches!(fields[other].as_str(), "" | "*") {
@@ -49,24 +59,22 @@ pub(super) fn to_strict(expression: &str) -> Result<String, CronError> {
         }
     }
     if fields.iter().any(String::is_empty) {
-        return Err(CronError::InvalidPattern("a field matches no time".to_owned()));
+        return None;
     }
     if needs_both {
         fields[WEEKDAY].insert(0, '+');
     }
-    Ok(fields.join(" "))
+    Some(fields.join(" "))
 }
 
-fn strict_field(nth: usize, field: &str) -> Result<String, CronError> {
+fn strict_field(nth: usize, field: &str) -> Option<String> {
     if field == "*" {
-        return Ok(field.to_owned());
+        return Some(field.to_owned());
     }
-    let mut entries = Vec::new();
-    for entry in field.split(',').filter(|entry| !entry.is_empty()) {
-        let invalid = || CronError::InvalidPattern(format!("{entry} is not a value, a range or a step"));
-        entries.extend(Some(strict_entry(nth, entry).ok_or_else(invalid)?).filter(|entry| !entry.is_empty()));
-    }
-    Ok(entries.join(","))
+    let entries = field.split(',').filter(|entry| !entry.is_empty()).map(|entry| strict_entry(nth, entry));
+    let mut entries = entries.collect::<Option<Vec<_>>>()?;
+    entries.retain(|entry| !entry.is_empty());
+    Some(entries.join(","))
 }
 
 /// Returns `None` for an invalid entry, and an empty text for one that matches nothing.
