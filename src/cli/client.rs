@@ -15,7 +15,6 @@ use uuid::Uuid;
 
 use super::output::Failure;
 use crate::http::authentication::tenants::TENANT_HEADER;
-use crate::ids::TenantId;
 use crate::input::unquoted;
 use crate::outbound::{Client, TlsFiles};
 
@@ -128,20 +127,8 @@ impl Broker {
     }
 
     /// Returns a client that sends `tenant` in the tenant header of every request.
-    pub async fn for_tenant(self, tenant: Option<Uuid>) -> Result<Broker, Failure> {
-        // Without tenancy, release 0.7.0 ignores the header, so the command would change the default tenant.
-        if tenant.is_some_and(|tenant| tenant != TenantId::DEFAULT.0) {
-            match self.get("/auth/me").await {
-                Ok(identity) if identity["multiTenant"] == false => {
-                    let why =
-                        "this broker serves only the default tenant; other tenants require REGENT_TENANCY_HEADER=true";
-                    return Err(Failure::Failed(why.to_owned()));
-                }
-                Err(failure) if failure.is_transient() => return Err(failure),
-                _ => {}
-            }
-        }
-        Ok(Broker { tenant, ..self })
+    pub fn for_tenant(self, tenant: Option<Uuid>) -> Broker {
+        Broker { tenant, ..self }
     }
 
     pub fn tenant(&self) -> Option<Uuid> {

@@ -138,12 +138,7 @@ impl Filter {
             ("causes", causes.as_deref().filter(|keys| !keys.is_empty())),
             ("letters", letters.as_deref()),
         ]);
-        let response = broker.get(&format!("/api/v1/dlq/causes{path}")).await?;
-        // A broker that ignored the filter would go on to replay or delete the dead letters of every partition.
-        if self.partition.is_some() && response["partition"].is_null() {
-            return Err(Failure::Failed("The broker is too old to select dead letters by partition.".to_owned()));
-        }
-        Ok(response)
+        broker.get(&format!("/api/v1/dlq/causes{path}")).await
     }
 
     /// Fetches the matching dead letters, grouped by similar error message. Only the newest [`SAMPLE`] are examined.
@@ -181,51 +176,34 @@ struct Target {
 }
 
 impl Target {
-    /// Chooses the group that failed if the dead letters return to their own queue, and the user has not chosen. The
-    /// request must say so, because a broker of release 0.7.0 delivers to all groups by default.
-    fn choose_groups(&mut self, which: &Filter, causes: &[Value]) -> CliResult {
-        if self.only_failed_group.is_some() {
-            return Ok(());
-        }
-        let sources: BTreeSet<&str> =
-            places(causes).filter_map(|place| place["queue"].as_str()).chain(which.queue.as_deref()).collect();
+    /// The queue that receives the dead letters of `place`, and whether only the group that failed does.
+    fn destination<'a>(&'a self, place: &'a Value) -> (&'a str, bool) {
+        let own = place["queue"].as_str().unwrap_or_default();
         // The broker takes an empty name for none.
-        match self.into.as_deref().filter(|into| !into.is_empty()) {
-            Some(into) if !sources.contains(into) => {}
-            Some(into) if sources.len() > 1 => {
-                return Err(Failure::Usage(format!(
-                    "The dead letters come from queue {into} itself and from other queues. Select one queue with \
-                     --queue, or choose the receivers with --only-failed-group or --all-groups."
-                )));
-            }
-            _ => self.only_failed_group = Some(true),
-        }
-        Ok(())
+        let queue = self.into.as_deref().filter(|into| !into.is_empty()).unwrap_or(own);
+        (queue, self.only_failed_group.unwrap_or(queue == own))
     }
 
-    /// Prints which consumer groups will receive the replayed dead letters, one line per destination queue.
+    /// Prints which consumer groups will receive the replayed dead letters, one line per destination.
     async fn show_receivers(&self, causes: &[Value], broker: &Broker, out: &mut Out) -> CliResult {
-        let is_for_one = self.only_failed_group == Some(true);
-        let queue_of = |place: &Value| self.into.as_deref().or(place["queue"].as_str()).unwrap_or_default().to_owned();
-        let groups = if is_for_one { Ok(Value::Null) } else { broker.get("/api/v1/consumer-groups").await };
-        let groups = match groups {
-            Ok(groups) => groups,
-            // The group names are only informational, so the replay continues without them.
-            Err(failure) => {
-                note(&format!("Cannot list the consumer groups: {failure}"));
-                return out.line("Every consumer group of the queue will receive the messages.");
-            }
-        };
-        for queue in places(causes).map(queue_of).collect::<BTreeSet<_>>() {
+        for (queue, is_for_one) in places(causes).map(|place| self.destination(place)).collect::<BTreeSet<_>>() {
+            let groups = if is_for_one { Ok(Vec::new()) } else { names::groups(broker, Some(queue)).await };
+            let groups = match groups {
+                Ok(groups) => groups,
+                // The group names are only informational, so the replay continues without them.
+                Err(failure) => {
+                    note(&format!("Cannot list the consumer groups: {failure}"));
+                    out.line("Every consumer group of the queue will receive the messages.")?;
+                    continue;
+                }
+            };
             let names: BTreeSet<&str> = if is_for_one {
                 places(causes)
-                    .filter(|place| queue_of(place) == queue)
+                    .filter(|place| self.destination(place) == (queue, true))
                     .filter_map(|place| place["consumerGroup"].as_str())
                     .collect()
             } else {
-                let of_queue =
-                    groups.as_array().into_iter().flatten().filter(|group| group["queueName"] == queue.as_str());
-                of_queue.filter_map(|group| group["name"].as_str()).collect()
+                groups.iter().filter_map(|group| group["name"].as_str()).collect()
             };
             let shown =
                 names.iter().map(|name| if *name == QUEUE_MODE_GROUP { "consumers without a group" } else { name });
@@ -291,7 +269,7 @@ fn show(causes: &[Value], out: &mut Out) -> CliResult {
 /// Asks for confirmation, has the broker replay or delete the matching dead letters, and shows the progress.
 async fn run_job(
     which: &Filter,
-    mut target: Target,
+    target: Target,
     act: &str,
     dry_run: DryRun,
     broker: &Broker,
@@ -326,9 +304,6 @@ async fn run_job(
         "delete" => ("permanently delete", Confirm::Always),
         _ => (act, if is_unfiltered { Confirm::Always } else { Confirm::OnTerminal }),
     };
-    if act == "replay" {
-        target.choose_groups(which, &causes)?;
-    }
     if !out.is_json && total > 0 {
         show(&causes, out)?;
         if act == "replay" {
@@ -336,7 +311,9 @@ async fn run_job(
         }
     }
     let facts = json!({"total": total, "truncated": exceeds_sample, "causes": causes});
-    let receivers = match target.only_failed_group {
+    let is_own_queue = total > 0 && places(&causes).all(|place| target.destination(place).1);
+    let stays = act == "replay" && (target.into.is_none() || is_own_queue);
+    let receivers = match target.only_failed_group.or(stays.then_some(true)) {
         Some(true) => " only for the consumer group that failed",
         Some(false) => " for all consumer groups, including any that succeeded",
         None => "",

@@ -355,7 +355,7 @@ fn serve_settings(args: &[OsString]) -> Option<Vec<OsString>> {
 async fn execute(line: CommandLine) -> Result<(), Failure> {
     let mut out = Out::new(line.options.json, line.options.yes);
     // Create the client lazily, so that commands that need no broker work even if saved connections are unreadable.
-    let broker = async || contexts::broker(&line.options)?.for_tenant(line.options.tenant).await;
+    let broker = || contexts::broker(&line.options).map(|broker| broker.for_tenant(line.options.tenant));
     match line.command {
         Task::Serve => {
             Err(Failure::Usage("serve must be the first argument, and it takes no client options.".to_owned()))
@@ -363,30 +363,30 @@ async fn execute(line: CommandLine) -> Result<(), Failure> {
         Task::Compact | Task::Migrate(_) | Task::Psql(_) | Task::Context(_) if line.options.tenant.is_some() => {
             Err(Failure::Usage("This command is not limited to a tenant, so it does not take --tenant.".to_owned()))
         }
-        Task::Push(push) => push.run(&broker().await?, &mut out).await,
-        Task::Pop(pop) => pop.run(&broker().await?, &mut out).await,
-        Task::Ack(ack) => ack.run(&broker().await?, &mut out).await,
-        Task::Consume(consume) => consume.run(&broker().await?, &mut out).await,
-        Task::Tail(tail) => tail.run(&broker().await?, &mut out).await,
-        Task::Queues(queues) => queues.run(&broker().await?, &mut out).await,
-        Task::Queue(queue) => queue.run(&broker().await?, &mut out).await,
-        Task::Erase(erase) => erase.run(&broker().await?, &mut out).await,
-        Task::Groups(groups) => groups.run(&broker().await?, &mut out).await,
-        Task::Message(message) => message.run(&broker().await?, &mut out).await,
-        Task::Group(group) => group.run(&broker().await?, &mut out).await,
-        Task::Lag(lag) => lag.run(&broker().await?, &mut out).await,
-        Task::Seek(seek) => seek.run(&broker().await?, &mut out).await,
-        Task::Dlq(letters) => letters.run(&broker().await?, &mut out).await,
-        Task::Export(export) => export.run(broker().await?, &mut out).await,
-        Task::Import(import) => import.run(broker().await?, &mut out).await,
-        Task::Kv(keys) => keys.run(&broker().await?, &mut out).await,
-        Task::Timers(timers) => timers.run(&broker().await?, &mut out).await,
+        Task::Push(push) => push.run(&broker()?, &mut out).await,
+        Task::Pop(pop) => pop.run(&broker()?, &mut out).await,
+        Task::Ack(ack) => ack.run(&broker()?, &mut out).await,
+        Task::Consume(consume) => consume.run(&broker()?, &mut out).await,
+        Task::Tail(tail) => tail.run(&broker()?, &mut out).await,
+        Task::Queues(queues) => queues.run(&broker()?, &mut out).await,
+        Task::Queue(queue) => queue.run(&broker()?, &mut out).await,
+        Task::Erase(erase) => erase.run(&broker()?, &mut out).await,
+        Task::Groups(groups) => groups.run(&broker()?, &mut out).await,
+        Task::Message(message) => message.run(&broker()?, &mut out).await,
+        Task::Group(group) => group.run(&broker()?, &mut out).await,
+        Task::Lag(lag) => lag.run(&broker()?, &mut out).await,
+        Task::Seek(seek) => seek.run(&broker()?, &mut out).await,
+        Task::Dlq(letters) => letters.run(&broker()?, &mut out).await,
+        Task::Export(export) => export.run(broker()?, &mut out).await,
+        Task::Import(import) => import.run(broker()?, &mut out).await,
+        Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
+        Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
         Task::Token(token) => token.run(line.options.tenant, &mut out),
-        Task::Sqs(sqs) => sqs.run(&broker().await?, &mut out).await,
+        Task::Sqs(sqs) => sqs.run(&broker()?, &mut out).await,
         Task::Move(task) => task.run(&line.options, &mut out).await,
-        Task::Queries(queries) => queries.run(&broker().await?, &mut out).await,
-        Task::Compact => compact::run(broker().await?, &mut out).await,
-        Task::Doctor(doctor) => doctor.run(&broker().await?, &mut out).await,
+        Task::Queries(queries) => queries.run(&broker()?, &mut out).await,
+        Task::Compact => compact::run(broker()?, &mut out).await,
+        Task::Doctor(doctor) => doctor.run(&broker()?, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
         Task::Psql(psql) => psql.run(),
         Task::Context(act) => act.run(&line.options, &mut out),

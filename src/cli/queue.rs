@@ -243,11 +243,6 @@ impl Queue {
         }
         let mut after = broker.post("/api/v1/configure", &body).await?;
         after["created"] = before.is_none().into();
-        let ignored = items(&after["ignored"]);
-        if let Some(unknown) = ignored.iter().filter_map(|name| setting(name.as_str()?)).find(|one| one.has_effect()) {
-            let why = format!("The broker is too old for the option {}. The other options were set.", unknown.key);
-            return Err(Failure::Failed(why));
-        }
         out.print_result(&after, |out| match &before {
             Some(before) => show_changes(before, &after, out),
             None => out.line(format!("Created queue {name}.")),

@@ -9,7 +9,6 @@ mod interrupted_pushes;
 mod jobs;
 mod mistakes;
 mod options;
-mod replays;
 mod reports;
 mod spools;
 mod storage;
