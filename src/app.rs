@@ -1,6 +1,7 @@
 //! Assembles a broker from its connection pools, broker layer and HTTP server, and orders startup and shutdown.
 
 mod boot;
+pub mod database_kind;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -137,10 +138,8 @@ impl App {
         let supervisor = Supervisor::new(&shutdown);
         spawn_metrics_upkeep(&supervisor, &metrics);
         let broker = Arc::new(OnceLock::new());
-        let spool = {
-            let dir = config.spool.file_buffer_dir.clone().unwrap_or_else(|| config.data_dir.join("spool"));
-            Spool::open(&dir, &config.spool, config.security.key_bytes()).map_err(StartError::Spool)?
-        };
+        let spool =
+            Spool::open(&config.spool_dir(), &config.spool, config.security.key_bytes()).map_err(StartError::Spool)?;
         let memory = Memory::new(config.limits.request_bytes_max());
         let boot_obstacle =
             Arc::new(parking_lot::Mutex::new(database_unavailable("it is still connecting or migrating")));

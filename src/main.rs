@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use regent::app::App;
+use regent::app::{App, database_kind};
 use regent::cli::{self, Outcome};
-use regent::config::{Config, ConfigError, Database, Environment};
+use regent::config::{Config, ConfigError, Database, DatabaseKind, Environment};
 use regent::embedded::{EmbeddedPostgres, encryption_key};
 use regent::shutdown::Shutdown;
 use regent::{output, telemetry, trace_export};
@@ -89,6 +89,7 @@ fn fatal(error: &dyn Display) -> ExitCode {
 }
 
 async fn run(mut config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
+    let kind = database_kind::check(&config)?;
     let traces = trace_export::start(&config).context("cannot set up the trace exporter")?;
     let embedded = match config.postgres.database() {
         Database::External(_) => None,
@@ -101,7 +102,7 @@ async fn run(mut config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
             Some(started)
         }
     };
-    let served = serve(config, shutdown).await;
+    let served = serve(config, kind, shutdown).await;
     if let Some(traces) = traces {
         traces.stop().await;
     }
@@ -113,10 +114,11 @@ async fn run(mut config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
     served
 }
 
-async fn serve(config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
-    let stop = shutdown.soft().clone();
+async fn serve(config: Config, kind: DatabaseKind, shutdown: Shutdown) -> anyhow::Result<()> {
+    let (stop, data_dir) = (shutdown.soft().clone(), config.data_dir.clone());
     let Some(started) = stop.run_until_cancelled(App::start_with(config, shutdown)).await else { return Ok(()) };
     let app = started?;
+    database_kind::remember(&data_dir, kind);
     let scheme = if app.is_encrypted() { "https" } else { "http" };
     output::stdout().write_line(format_args!("regent serves on {scheme}://{}", app.local_addr()));
     // This does nothing unless the broker runs as a systemd service with `Type=notify`.

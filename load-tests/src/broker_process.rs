@@ -72,14 +72,22 @@ impl BrokerProcess {
         Ok(format!("postgres://regent:{}@127.0.0.1:{port}/regent?sslmode=disable", password.trim()))
     }
 
-    /// Starts it without waiting until it serves.
+    /// Starts it without waiting until it serves. An empty value in `environment` unsets the variable.
     pub fn spawn(&mut self, environment: &[(&str, &str)]) -> Result<()> {
         let mut words = self.command.split_ascii_whitespace();
         let program = words.next().context("--broker-cmd is empty")?;
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.dir.join("broker.log"))?;
-        let child = Command::new(program)
+        let mut command = Command::new(program);
+        // The broker would refuse an empty URL.
+        for (name, value) in environment {
+            _ = if value.is_empty() { command.env_remove(name) } else { command.env(name, value) };
+        }
+        // This variable would override the scenario's choice of database.
+        if environment.iter().any(|(name, _)| *name == "DATABASE_URL") {
+            command.env_remove("REGENT_DATABASE_URL");
+        }
+        let child = command
             .args(words)
-            .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -100,7 +108,7 @@ impl BrokerProcess {
 
     /// Starts it with an embedded PostgreSQL, even if the environment names another database.
     pub async fn start_with_own_database(&mut self) -> Result<()> {
-        self.start(&[("DATABASE_URL", ""), ("REGENT_DATABASE_URL", "")]).await?;
+        self.start(&[("DATABASE_URL", "")]).await?;
         self.postmaster().map(drop)
     }
 

@@ -3,7 +3,7 @@
 //! Each variable that is set is inserted before the user's own arguments, so that one parser handles both and a flag
 //! overrides its variable. These rules apply first:
 //!
-//! - An empty variable counts as unset.
+//! - An empty variable counts as unset, except for the flags in [`EMPTY_KEPT`].
 //! - An invalid boolean is a fatal error.
 //! - An invalid number is fatal for a [`CRITICAL`] setting. For other settings, it is ignored with a warning.
 //! - A number below the setting's minimum is raised to that minimum.
@@ -71,8 +71,8 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("RUST_LOG", &["LOG_LEVEL"]),
 ];
 
-/// Flags for which an empty variable is a real value, instead of meaning unset.
-const EMPTY_ALLOWED: &[&str] = &["jwt-skip-paths"];
+/// Flags for which an empty variable is a real value, instead of meaning unset. An empty URL is then refused.
+const EMPTY_KEPT: &[&str] = &["jwt-skip-paths", "database-url"];
 
 /// Flags whose environment variable is used verbatim, including any quotes. These values are shared with other
 /// programs, which may read the same env file without stripping quotes.
@@ -154,7 +154,7 @@ impl EnvironmentArguments {
         let (names, flag) = (names(arg), arg.get_long().unwrap_or_default());
         let is_critical = CRITICAL.iter().any(|prefix| flag.starts_with(prefix));
         let set = names.iter().filter_map(|name| Some((name.as_str(), cleaned(arg, env.0.get(name)?))));
-        let mut set = set.filter(|(_, value)| !value.trim().is_empty() || EMPTY_ALLOWED.contains(&flag));
+        let mut set = set.filter(|(_, value)| !value.trim().is_empty() || EMPTY_KEPT.contains(&flag));
         let Some((mut name, mut value)) = set.next() else { return Ok(()) };
         let is_number = number::is_integer(arg) || is_a::<f64>(arg);
         let is_skipped = is_number && !is_critical && name.starts_with("REGENT_");
@@ -168,7 +168,8 @@ impl EnvironmentArguments {
         // conflict.
         let older = set.next().filter(|(older, _)| name.starts_with("REGENT_") && *older != "HOSTNAME");
         if let Some((older, _)) = older.filter(|(_, other)| parsed(arg, other) != parsed(arg, value)) {
-            if is_critical {
+            // `DATABASE_URL` often belongs to an application that shares the broker's environment.
+            if is_critical && older != "DATABASE_URL" {
                 return Err(ConfigError::Conflict { name: name.to_owned(), other: older.to_owned() });
             }
             self.warnings.push(format!("{name} overrides {older}, which has a different value"));

@@ -30,7 +30,8 @@ pub(super) const COMMON: [&str; 20] = [
 
 const NOTES: &str = "\
 Each setting is also an environment variable, shown in brackets. A flag overrides its variable,
-and an empty variable counts as unset. Booleans are true/false, 1/0, yes/no or on/off.
+and an empty variable counts as unset, but an empty database URL or token key is an error.
+Booleans are true/false, 1/0, yes/no or on/off.
 Durations and sizes take a unit, such as 30s or 64MB.
 
 Without --database-url, the broker starts and stops its own PostgreSQL server in --data-dir.

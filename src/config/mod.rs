@@ -50,7 +50,7 @@ pub use http::HttpConfig;
 pub use limits::LimitsConfig;
 pub use log::LogConfig;
 pub use pop::{PopConfig, SubscriptionMode};
-pub use postgres::{Database, PostgresConfig};
+pub use postgres::{Database, DatabaseKind, PostgresConfig};
 pub use push::PushConfig;
 use report::BootReport;
 pub use retention::RetentionConfig;
@@ -99,6 +99,10 @@ pub enum ConfigError {
     NeedsAuthentication(String),
     #[error("{name} is not a setting, so the protection that it asks for would be missing. {remedy}")]
     UnknownProtection { name: String, remedy: String },
+    #[error(
+        "{0} is not a setting, so the broker would run an embedded database. Set REGENT_DATABASE_URL, or remove {0}"
+    )]
+    UnknownDatabase(String),
     /// The encryption key is malformed. The message never contains the key.
     #[error("{0}")]
     EncryptionKey(&'static str),
@@ -176,6 +180,7 @@ impl Config {
         let (mut config, origins) = Self::parse_parts(args, env)?;
         protections::resolve_switch(&mut config.authentication, &origins)?;
         protections::refuse_unknown(&Self::command(), env, &origins, &config.authentication)?;
+        protections::refuse_unknown_database(&config.postgres, env)?;
         config.authentication.validate()?;
         // With JWT on but no tenant claim, metrics need no token. Turn per-queue metrics off by default then, because
         // they would reveal queue and group names.
@@ -223,6 +228,10 @@ impl Config {
             config.fusion.fit_default_shards(config.postgres.pool_size);
         }
         let postgres = &mut config.postgres;
+        // Queen MQ's deployments name their database with `PG_HOST`, and their templates may leave this variable empty.
+        if postgres.pg_host.is_some() && read.origins.get("database-url").is_some_and(|name| name == "DATABASE_URL") {
+            postgres.database_url.take_if(|url| url.expose().trim().is_empty());
+        }
         let has_declined_tls = read.origins.contains_key("pg-use-ssl") && !postgres.pg_use_ssl;
         postgres.is_verification_requested = read.origins.contains_key("pg-ssl-reject-unauthorized")
             && postgres.pg_ssl_reject_unauthorized
@@ -257,6 +266,10 @@ impl Config {
         self.postgres.is_verification_requested = false;
         self.postgres.pg_ssl_root_cert = None;
         self.security.encryption_key.get_or_insert(key);
+    }
+
+    pub fn spool_dir(&self) -> PathBuf {
+        self.spool.file_buffer_dir.clone().unwrap_or_else(|| self.data_dir.join("spool"))
     }
 
     /// Logs the settings that differ from their defaults, any warnings about them, and a startup summary.

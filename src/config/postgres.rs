@@ -18,6 +18,14 @@ pub enum Database {
     Embedded,
 }
 
+/// The kind of a [`Database`], which a data directory remembers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase", const_into_str)]
+pub enum DatabaseKind {
+    Embedded,
+    External,
+}
+
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "PostgreSQL")]
 pub struct PostgresConfig {
@@ -26,6 +34,11 @@ pub struct PostgresConfig {
     /// the broker runs an embedded PostgreSQL server in --data-dir
     #[arg(long, env = "DATABASE_URL", value_name = "URL")]
     pub database_url: Option<Secret>,
+
+    /// Let a data directory change to this kind of database. Without it, the broker refuses to start on another kind than
+    /// before. No data is copied
+    #[arg(long, env = "REGENT_SWITCH_DATABASE", value_name = "KIND")]
+    pub switch_database: Option<DatabaseKind>,
 
     /// Whether the broker builds the URL itself, for the embedded database or from the settings below.
     #[arg(skip)]
@@ -180,6 +193,10 @@ impl PostgresConfig {
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if let Some(url) = &self.database_url {
+            if url.expose().trim().is_empty() {
+                let why = "give the database's URL, or unset both REGENT_DATABASE_URL and DATABASE_URL";
+                return Err(ConfigError::invalid("database-url", "empty", why));
+            }
             let scheme = url.expose().split_once("://").map(|(scheme, _)| scheme);
             let is_keyword = |text: &str| text.trim().bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
             let begins_with_keyword = url.expose().split_once('=').is_some_and(|(first, _)| is_keyword(first));

@@ -3,7 +3,7 @@
 use clap::Command;
 
 use super::environment::{self, Environment, Origins};
-use super::{AuthenticationConfig, ConfigError, unused};
+use super::{AuthenticationConfig, ConfigError, Database, PostgresConfig, unused};
 
 /// The flags of the keys that verify tokens.
 const KEYS: [&str; 3] = ["jwt-secret", "jwt-public-key", "jwt-jwks-url"];
@@ -71,6 +71,16 @@ pub(super) fn refuse_unknown(
         return Err(ConfigError::UnknownProtection { name: name.to_owned(), remedy });
     }
     Ok(())
+}
+
+/// Rejects a misspelled variable for the database's URL, if the broker would otherwise run the embedded database.
+pub(super) fn refuse_unknown_database(postgres: &PostgresConfig, env: &Environment) -> Result<(), ConfigError> {
+    let names_database = |name: &&str| {
+        starts_with_any(name, &["REGENT_DATABASE", "REGENT_DB_UR", "REGENT_PG_UR", "REGENT_POSTGRES"])
+            || unused::is_typo_of(name, "REGENT_DATABASE_URL")
+    };
+    let misspelled = env.names().find(names_database).filter(|_| postgres.database() == Database::Embedded);
+    misspelled.map_or(Ok(()), |name| Err(ConfigError::UnknownDatabase(name.to_owned())))
 }
 
 fn starts_with_any(text: &str, prefixes: &[&str]) -> bool {

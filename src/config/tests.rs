@@ -160,7 +160,7 @@ fn the_database_is_the_url_or_made_of_its_parts_or_embedded() {
         Database::Embedded => "embedded".to_owned(),
     };
     assert_eq!(url(&env([("DATABASE_URL", "postgres://u@h/d"), ("PG_HOST", "x")])), "postgres://u@h/d");
-    assert_eq!(url(&env([("DATABASE_URL", ""), ("PG_USE_SSL", "true")])), "embedded");
+    assert_eq!(url(&env([("PG_USE_SSL", "true")])), "embedded");
     assert_eq!(
         url(&env([
             ("PG_HOST", "db"),

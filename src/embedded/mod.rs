@@ -6,6 +6,7 @@
 //!            postgres.log        the server's log, which is rotated to postgres.log.1
 //!            postgres.password   the password of the role "regent" for loopback TCP
 //!            encryption.key      the key that encrypts stored payloads
+//!            database.kind       says that this directory uses the embedded database (app/database_kind.rs)
 //!            ballast             disk space that is released when the disk is full
 //!            run/                the Unix socket's directory (or a link to it, see socket.rs)
 //!

@@ -130,7 +130,7 @@ async fn killing_postgres_under_a_flush_loses_no_ack_that_was_answered() {
 async fn two_brokers_with_default_settings_fit_on_one_embedded_database() {
     let first = BrokerProcess::start().await;
     let url = first.embedded_url();
-    let second = BrokerProcess::start_with(&[("DATABASE_URL", &url)]).await;
+    let second = BrokerProcess::first_start(&[("DATABASE_URL", &url)]).await;
     let mut wanted = 1.0;
     for broker in [&first, &second] {
         // One listens, one looks for what applications push.

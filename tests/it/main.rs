@@ -14,6 +14,7 @@ mod catalog;
 mod commands;
 mod console;
 mod crash;
+mod database_kind;
 mod erasure;
 mod fault_histories;
 mod faults;

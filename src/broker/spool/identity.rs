@@ -51,6 +51,21 @@ pub struct ForeignMessages {
     pub messages: u64,
 }
 
+/// Whether the spool in `directory` last reached its database at `url`, or `None` if it has reached none.
+pub fn was_last_used(directory: &Path, url: &str) -> Option<bool> {
+    saved(directory).map(|(hash, _)| hash == address_hash(url))
+}
+
+fn address_hash(url: &str) -> String {
+    let address = url.rsplit_once('@').map_or(url, |(_login, address)| address);
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(address.as_bytes()))
+}
+
+fn saved(directory: &Path) -> Option<(String, String)> {
+    let text = std::fs::read_to_string(directory.join(DATABASE_FILE)).ok()?;
+    text.split_once(' ').map(|(hash, tag)| (hash.to_owned(), tag.to_owned()))
+}
+
 impl Spool {
     pub fn identity(&self) -> &Identity {
         &self.inner.identity
@@ -86,10 +101,8 @@ impl Identity {
 
     /// Loads the tag that an earlier run found at this `url`, for the pushes that arrive before the first contact.
     pub fn recall(&self, url: &str) {
-        let address = url.rsplit_once('@').map_or(url, |(_login, address)| address);
-        let address_hash = format!("{:016x}", xxhash_rust::xxh3::xxh3_64(address.as_bytes()));
-        let saved = std::fs::read_to_string(self.directory.join(DATABASE_FILE)).unwrap_or_default();
-        let recalled = saved.split_once(' ').filter(|(hash, _)| *hash == address_hash).map(|(_, tag)| tag.to_owned());
+        let address_hash = address_hash(url);
+        let recalled = saved(&self.directory).filter(|(hash, _)| *hash == address_hash).map(|(_, tag)| tag);
         let mut state = self.state.lock();
         (state.address_hash, state.recalled) = (address_hash, recalled);
     }

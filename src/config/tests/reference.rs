@@ -17,10 +17,10 @@ Each setting is both a command-line flag and an environment variable. The variab
 such as `REGENT_POOL_SIZE` for `--pool-size`. Many variables also have an [alias](#aliases), such as `DATABASE_URL`.
 
 The flag overrides the variables, and a variable overrides the default. The `REGENT_` variable overrides its
-aliases. For a [critical setting](#critical-settings), they must agree.
+aliases. For a [critical setting](#critical-settings), they must agree, except that `REGENT_DATABASE_URL` overrides `DATABASE_URL`.
 
-The broker treats an empty environment variable as unset. The exception is `REGENT_JWT_SKIP_PATHS`, the list of URL paths that
-need no token: an empty value there means an empty list.
+The broker treats an empty environment variable as unset. But an empty database URL ends the start, as does an empty key for
+tokens that would leave the broker open. An empty `REGENT_JWT_SKIP_PATHS` means an empty list.
 
 A boolean setting accepts `true`/`false`, `1`/`0`, `yes`/`no` or `on`/`off`. With any other value, the broker refuses to
 start. A boolean flag without a value means `true`.

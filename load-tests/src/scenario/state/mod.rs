@@ -40,7 +40,7 @@ struct Spent {
 pub async fn execute(common: &Common, args: &StateArgs) -> Result<bool> {
     let mut broker = BrokerProcess::prepare(&args.broker_cmd, None)?;
     // Never a database that somebody uses: `idle` fills it.
-    broker.start(&[("DATABASE_URL", ""), ("REGENT_DATABASE_URL", "")]).await?;
+    broker.start_with_own_database().await?;
     let holds = run(common, args, &broker).await;
     broker.finish(!matches!(holds, Ok(true))).await?;
     holds
