@@ -1,5 +1,6 @@
 //! Settings for authentication and multi-tenancy.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -15,7 +16,7 @@ pub const ALGORITHMS: [&str; 13] = [
     "HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "auto",
 ];
 
-/// The broker warns if the JWT secret is shorter than this, because it could be brute-forced from a single token.
+/// A shorter JWT secret is refused, because it could be brute-forced from a single token.
 const SECRET_BYTES_MIN: usize = 32;
 
 /// Path prefixes of the routes that read or change tenant data.
@@ -51,7 +52,7 @@ pub struct AuthenticationConfig {
     #[arg(long, env = "JWT_ALGORITHM", value_name = "NAME")]
     pub jwt_algorithm: Option<String>,
 
-    /// Shared secret that verifies HS256, HS384 and HS512 tokens. Use at least 32 bytes. The text is used as written,
+    /// Shared secret that verifies HS256, HS384 and HS512 tokens. It needs at least 32 bytes. The text is used as written,
     /// without base64 decoding
     #[arg(long, env = "JWT_SECRET", value_name = "TEXT")]
     pub jwt_secret: Option<Secret>,
@@ -65,6 +66,11 @@ pub struct AuthenticationConfig {
     /// is not set
     #[arg(long, env = "JWT_JWKS_URL", value_name = "URL")]
     pub jwt_jwks_url: Option<String>,
+
+    /// Allow a --jwt-jwks-url with plain HTTP on another machine. An attacker on that network could then forge tokens
+    #[arg(long, env = "REGENT_JWT_JWKS_ALLOW_HTTP", value_name = "BOOL", default_value = "false",
+          num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
+    pub jwt_jwks_allow_http: bool,
 
     /// Interval between downloads of the keys at --jwt-jwks-url, in seconds. A token with an unknown key id triggers an
     /// earlier download
@@ -181,23 +187,8 @@ impl AuthenticationConfig {
 
     /// Returns warnings about settings that look insecure, but do not stop the broker from starting.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let mut warn = |text: &str| warnings.push(text.to_owned());
-        if !self.jwt_enabled {
-            return warnings;
-        }
-        if self.jwt_secret.as_ref().is_some_and(|secret| secret.expose().len() < SECRET_BYTES_MIN) {
-            warn("REGENT_JWT_SECRET is shorter than 32 bytes: it can be guessed by brute force from a single token");
-        }
-        if self.jwt_jwks_url.as_ref().is_some_and(|url| url.starts_with("http://")) {
-            warn(
-                "REGENT_JWT_JWKS_URL uses plain HTTP: an attacker on the network could replace the keys and forge tokens",
-            );
-        }
-        for path in self.skip_paths().filter(|path| is_guarded(path)) {
-            warn(&format!("REGENT_JWT_SKIP_PATHS allows requests to {path} without a token"));
-        }
-        warnings
+        let open = self.skip_paths().filter(|path| self.jwt_enabled && is_guarded(path));
+        open.map(|path| format!("REGENT_JWT_SKIP_PATHS allows requests to {path} without a token")).collect()
     }
 
     /// Rejects incomplete or contradictory settings, so that a broker that should restrict access never starts
@@ -250,8 +241,12 @@ impl AuthenticationConfig {
                 "contains a PEM key. With a public key as the secret, everybody could sign tokens; use --jwt-public-key",
             );
         }
-        if self.jwt_secret.as_ref().is_some_and(|secret| secret.expose().trim().is_empty()) {
-            return refuse("jwt-secret", "empty", "generate a secret with: openssl rand -hex 32");
+        if let Some(bytes @ ..SECRET_BYTES_MIN) = self.jwt_secret.as_ref().map(|secret| secret.expose().trim().len()) {
+            let why = format!(
+                "a secret under {SECRET_BYTES_MIN} bytes can be guessed from a single token. Generate one with: \
+                 openssl rand -hex 32"
+            );
+            return refuse("jwt-secret", if bytes == 0 { "empty" } else { "too short" }, &why);
         }
         if self.public_keys().is_some_and(|keys| keys.iter().all(Option::is_none)) {
             return refuse(
@@ -265,6 +260,11 @@ impl AuthenticationConfig {
             if address.is_none_or(|address| address.is_empty() || address.contains('@')) || url.parse::<Uri>().is_err()
             {
                 return refuse("jwt-jwks-url", "...", "must be an http:// or https:// URL without a password");
+            }
+            if url.starts_with("http://") && !is_loopback(url) && !self.jwt_jwks_allow_http {
+                let why = "an attacker on the network could replace the keys and forge tokens. Use https://, or set \
+                           REGENT_JWT_JWKS_ALLOW_HTTP=true on a network that you trust";
+                return refuse("jwt-jwks-url", "plain HTTP", why);
             }
         }
         let has_public = self.jwt_public_key.is_some() || self.jwt_jwks_url.is_some();
@@ -294,6 +294,14 @@ impl AuthenticationConfig {
         }
         Ok(())
     }
+}
+
+fn is_loopback(url: &str) -> bool {
+    let is_local = |host: &str| {
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.to_canonical().is_loopback())
+    };
+    url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local))
 }
 
 fn is_guarded(path: &str) -> bool {

@@ -42,6 +42,11 @@ impl Environment {
         Self(variables)
     }
 
+    /// Whether the variable is set, even to nothing.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
     /// The names of the variables that are not empty.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|(_, value)| !value.trim().is_empty()).map(|(name, _)| name.as_str())

@@ -97,6 +97,11 @@ pub enum ConfigError {
          REGENT_JWT_JWKS_URL, or set REGENT_JWT_ENABLED=false to serve without tokens"
     )]
     NeedsAuthentication(String),
+    #[error(
+        "{0} is empty, so the broker would need no token. Give it a value, or set REGENT_JWT_ENABLED=false to serve \
+         without tokens"
+    )]
+    EmptyKey(String),
     #[error("{name} is not a setting, so the protection that it asks for would be missing. {remedy}")]
     UnknownProtection { name: String, remedy: String },
     #[error(
@@ -179,7 +184,9 @@ impl Config {
     {
         let (mut config, origins) = Self::parse_parts(args, env)?;
         protections::resolve_switch(&mut config.authentication, &origins)?;
-        protections::refuse_unknown(&Self::command(), env, &origins, &config.authentication)?;
+        let documented = Self::command();
+        protections::refuse_unknown(&documented, env, &origins, &config.authentication)?;
+        protections::refuse_empty_key(&documented, env, &config.authentication)?;
         protections::refuse_unknown_database(&config.postgres, env)?;
         config.authentication.validate()?;
         // With JWT on but no tenant claim, metrics need no token. Turn per-queue metrics off by default then, because

@@ -39,6 +39,19 @@ pub(super) fn resolve_switch(config: &mut AuthenticationConfig, origins: &Origin
     }
 }
 
+/// Rejects an empty variable for a key, such as one that a template has not filled, if it leaves the broker open.
+pub(super) fn refuse_empty_key(
+    documented: &Command,
+    env: &Environment,
+    config: &AuthenticationConfig,
+) -> Result<(), ConfigError> {
+    let keys = documented.get_arguments().filter(|arg| arg.get_long().is_some_and(|flag| KEYS.contains(&flag)));
+    match keys.flat_map(environment::names).find(|name| env.has(name)) {
+        Some(name) if !config.jwt_enabled && !config.is_explicitly_off => Err(ConfigError::EmptyKey(name)),
+        _ => Ok(()),
+    }
+}
+
 /// Rejects an unknown variable that asks for a protection, such as `REGENT_JWT_SECRET_FILE` or `REGENT_TLS_CRT`.
 pub(super) fn refuse_unknown(
     documented: &Command,

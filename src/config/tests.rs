@@ -303,7 +303,7 @@ fn strange_variables_are_named_once_and_others_left_alone() {
         ("QUEEN_VEGAS_ALPHA", "1"),
         ("QUEEN_MESH_PORT", "1"),
         ("FILE_BUFFER_MAX_BATCH", "7"),
-        ("JWT_SECRET", ""),
+        ("JWT_ISSUER", ""),
         ("QUEEN_ACK_FUSION_HOLD_MS", "3"),
         ("PATH", "/bin"),
     ]);

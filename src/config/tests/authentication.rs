@@ -61,10 +61,20 @@ fn the_tenant_header_needs_a_trusted_proxy_or_a_claim() {
 }
 
 #[test]
+fn keys_from_another_machine_need_https_or_an_explicit_setting() {
+    let audience = ("JWT_AUDIENCE", "any");
+    for url in ["http://keys.example/", "http://localhost.example/", "http://127.0.0.1.example/", "http://192.0.2.1/"] {
+        assert!(refusal([], [ON, ("JWT_JWKS_URL", url), audience]).contains("REGENT_JWT_JWKS_ALLOW_HTTP"), "{url}");
+        assert!(load(["--jwt-jwks-allow-http"], [ON, ("JWT_JWKS_URL", url), audience]).is_ok(), "{url}");
+    }
+    for url in ["https://keys.example/", "http://localhost:8080/", "http://127.0.0.2/", "http://[::1]:8080/"] {
+        assert!(load([], [ON, ("JWT_JWKS_URL", url), audience]).is_ok(), "{url}");
+    }
+}
+
+#[test]
 fn suspicious_settings_cause_warnings() {
     let warnings = |config: Config| config.report.warnings.join("\n");
-    assert!(warnings(env([ON, ("JWT_SECRET", "short")])).contains("can be guessed"));
-    assert!(warnings(env([ON, ("JWT_JWKS_URL", "http://keys.example/"), ("JWT_AUDIENCE", "any")])).contains("forge"));
     assert!(warnings(env([ON, ("JWT_SECRET", LONG), ("JWT_SKIP_PATHS", "/api/")])).contains("/api/"));
     assert_eq!(warnings(env([ON, ("JWT_SECRET", LONG)])), "");
 }
