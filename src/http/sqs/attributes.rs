@@ -18,6 +18,7 @@ pub const CONTENT_DEDUPLICATION: &str = "ContentBasedDeduplication";
 pub const DEDUPLICATION_SCOPE: &str = "DeduplicationScope";
 const THROUGHPUT_LIMIT: &str = "FifoThroughputLimit";
 const REDRIVE_POLICY: &str = "RedrivePolicy";
+const REDRIVE_ALLOW_POLICY: &str = "RedriveAllowPolicy";
 const MANAGED_ENCRYPTION: &str = "SqsManagedSseEnabled";
 const KMS_KEY: &str = "KmsMasterKeyId";
 const FIFO_ONLY: [&str; 4] = [FIFO, CONTENT_DEDUPLICATION, DEDUPLICATION_SCOPE, THROUGHPUT_LIMIT];
@@ -71,7 +72,7 @@ const RULES: [(&str, Rule); 15] = [
     (WAIT.name, Rule::Number(WAIT)),
     (POLICY, Rule::Json),
     (REDRIVE_POLICY, Rule::Json),
-    ("RedriveAllowPolicy", Rule::Json),
+    (REDRIVE_ALLOW_POLICY, Rule::Json),
     (KMS_KEY, Rule::Text),
     (KEY_REUSE.name, Rule::Number(KEY_REUSE)),
     (MANAGED_ENCRYPTION, Rule::Boolean(&["false", "true"])),
@@ -165,6 +166,24 @@ pub struct Changes {
     receives_max: u32,
 }
 
+/// Whether a policy has a statement with the effect `Deny`.
+fn denies(policy: &str) -> bool {
+    let statement = object(policy).and_then(|mut policy| policy.remove("Statement")).unwrap_or_default();
+    let statements = statement.as_array().map_or(std::slice::from_ref(&statement), Vec::as_slice);
+    statements.iter().filter_map(|one| one["Effect"].as_str()).any(|effect| effect.eq_ignore_ascii_case("Deny"))
+}
+
+/// Whether the `RedriveAllowPolicy` of `target` lets the queue `source` choose it as its dead-letter queue.
+pub fn allows_redrive(target: &QueueProfile, source: &str) -> bool {
+    let policy = Value::from(target.attributes.get(REDRIVE_ALLOW_POLICY).and_then(|text| object(text)));
+    let mut sources = policy["sourceQueueArns"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    match policy["redrivePermission"].as_str() {
+        Some("denyAll") => false,
+        Some("byQueue") => sources.any(|arn| last_segment(arn) == source),
+        _ => true,
+    }
+}
+
 impl Changes {
     pub fn parse(given: &[(&str, String)], is_fifo: bool) -> SqsResult<Changes> {
         let mut changes = Changes::default();
@@ -177,6 +196,11 @@ impl Changes {
                 fault.because(format!("Invalid value for the parameter {name}. It must be {allowed}."))
             };
             let value = rule.normalize(text).map_err(refusal)?;
+            if name == POLICY && denies(&value) {
+                return Err(refusal(
+                    "free of Deny statements, because this broker does not enforce policies".to_owned(),
+                ));
+            }
             let value = if is_redrive { changes.read_redrive(value)? } else { value };
             changes.values.push((name, rule, value));
         }

@@ -27,7 +27,7 @@ pub async fn create(call: &Call) -> SqsResult<Output> {
     }
     let (changes, tags) = (Changes::parse(&given, fifo)?, tags::read(call.params())?);
     check_key(call, &changes)?;
-    check_dead_letter_queue(call, &changes, fifo).await?;
+    check_dead_letter_queue(call, name, &changes, fifo).await?;
     match call.find(name).await? {
         Some(queue) if !changes.adds_encryption(&queue.row) => changes.require_same(&queue.profile, &queue.row)?,
         _ => create_or_adopt(call, name, QueueProfile { fifo, tags, ..QueueProfile::default() }, changes).await?,
@@ -89,9 +89,12 @@ fn check_key(call: &Call, changes: &Changes) -> SqsResult<()> {
     Ok(())
 }
 
-async fn check_dead_letter_queue(call: &Call, changes: &Changes, is_fifo: bool) -> SqsResult<()> {
+async fn check_dead_letter_queue(call: &Call, source: &str, changes: &Changes, is_fifo: bool) -> SqsResult<()> {
     let Some(name) = &changes.dead_letter_queue else { return Ok(()) };
     let why = match call.find(name).await? {
+        Some(target) if !super::attributes::allows_redrive(&target.profile, source) => {
+            "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
+        }
         Some(target) if target.profile.fifo == is_fifo => return Ok(()),
         Some(_) => "The dead-letter queue must be of the same type as its source.",
         None => "The dead-letter queue does not exist.",
@@ -169,7 +172,7 @@ pub async fn set_attributes(call: &Call) -> SqsResult<()> {
     call.params().get("Attributes").ok_or_else(|| missing("Attributes"))?;
     let changes = Changes::parse(&given_attributes(call)?, queue.profile.fifo)?;
     check_key(call, &changes)?;
-    check_dead_letter_queue(call, &changes, queue.profile.fifo).await?;
+    check_dead_letter_queue(call, &queue.row.name, &changes, queue.profile.fifo).await?;
     call.edit(&queue, move |profile, row, _| {
         changes.apply(profile, row, false);
         Ok(())
