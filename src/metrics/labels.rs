@@ -154,7 +154,6 @@ pub const PROBLEM_KINDS: &[&str] = &[
     "queue_paused",
     "queue_full",
     "queue_growing",
-    "options_removed",
     "key_missing",
     "dead_letters",
     "expired_unread",

@@ -137,12 +137,6 @@ def whole_backlog_in_one_pop(queue):
     queue.push()
 
 
-def declared_again(queue):
-    queue.configure(maxConcurrency=3, maxDeliveries=5)
-    queue.configure(leaseTime=30)
-    yield
-
-
 def slow_handler(queue):
     queue.push()
     late = queue.pop(leaseSeconds=1)
@@ -333,7 +327,6 @@ ROUNDS = [
         (hung_job, "long_job", "warning"),
         (hung_partition, "long_job", "warning"),
         (whole_backlog_in_one_pop, "large_batches", "warning"),
-        (declared_again, "options_removed", "warning"),
         (abandoned_group, "retention_held", "warning"),
         (poison_message, "stuck_messages", "critical"),
         (forgotten_test, "test_consumer", "warning"),

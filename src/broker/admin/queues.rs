@@ -35,9 +35,8 @@ pub struct QueueAdmin {
 }
 
 impl QueueAdmin {
-    /// Handles `POST /api/v1/configure`: creates or updates the queue, and notifies the other brokers. Also returns
-    /// the result of [`ConfigureRequest::removed_options`].
-    pub async fn configure(&self, tenant: TenantId, request: ConfigureRequest) -> BrokerResult<(Queue, Vec<String>)> {
+    /// Handles `POST /api/v1/configure`: creates or updates the queue, and notifies the other brokers.
+    pub async fn configure(&self, tenant: TenantId, request: ConfigureRequest) -> BrokerResult<Queue> {
         self.check_options(tenant, &request).await?;
         let admin = self.clone();
         run_to_completion(async move {
@@ -68,25 +67,9 @@ impl QueueAdmin {
             if let Ok(Ok(queue)) = &configured {
                 admin.limits.queue_sizes().changed(name, queue.options.max_stored_bytes).await;
             }
-            let queue = configured??;
-            let Some(old) = old.into_inner() else { return Ok((queue, Vec::new())) };
-            let removed = request.removed_options(&old, &queue.options);
-            admin.report_removed(&queue, &removed, &request.named_own_options()).await;
-            Ok((queue, removed))
+            configured?
         })
         .await
-    }
-
-    /// The new options are already stored, so a failure here must not fail the request.
-    async fn report_removed(&self, queue: &Queue, removed: &[String], named: &[&str]) {
-        if !removed.is_empty() {
-            tracing::warn!(queue = %queue.name, options = %removed.join(", "), "configure removed options that the request omits");
-        } else if named.is_empty() {
-            return;
-        }
-        if let Err(error) = self.store.record_removed_options(queue.id, removed, named).await {
-            tracing::warn!(%error, queue = %queue.name, "could not update the list of removed options");
-        }
     }
 
     /// Changes a per-queue switch, such as pausing, and returns whether the queue exists. The change applies

@@ -3,7 +3,6 @@
 pub mod conflicts;
 mod echo;
 pub mod partition_limits;
-pub mod removed;
 pub mod retention;
 pub mod words;
 
@@ -114,7 +113,7 @@ pub enum ConfigureError {
 /// Decides what happens to the options that a configure request omits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Omitted options are reset to their defaults, except that `ordered` is kept and encryption stays on.
+    /// Queen MQ's options are reset to their defaults, except that encryption stays on. Regent's own options are kept.
     Replace,
     /// Omitted options keep their current values.
     Merge,
@@ -201,21 +200,39 @@ impl ConfigureRequest {
         self.names("encryptionEnabled") && self.apply(None).is_ok_and(|options| !options.encryption_enabled)
     }
 
+    /// Returns the values of the options that the request omits.
+    fn omitted_options(&self, present: Option<QueueOptions>) -> QueueOptions {
+        match (self.mode, present) {
+            (Mode::Merge, Some(present)) => present,
+            // Queen MQ's clients replace the options, and cannot name these.
+            (Mode::Replace, Some(present)) => QueueOptions {
+                ordered: present.ordered,
+                max_concurrency: present.max_concurrency,
+                max_messages_per_second: present.max_messages_per_second,
+                max_concurrency_per_partition: present.max_concurrency_per_partition,
+                max_rate_per_partition: present.max_rate_per_partition,
+                max_deliveries: present.max_deliveries,
+                max_stored_bytes: present.max_stored_bytes,
+                retry_backoff: present.retry_backoff,
+                retry_delay_max: present.retry_delay_max,
+                dead_letter_retention_seconds: present.dead_letter_retention_seconds,
+                group_expiry_seconds: present.group_expiry_seconds,
+                ..QueueOptions::default()
+            },
+            (_, None) if self.labels_from_name => {
+                let mut parts = self.queue.split('.').map(str::to_owned);
+                let (namespace, task) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+                QueueOptions { namespace, task, ..QueueOptions::default() }
+            }
+            (_, None) => QueueOptions::default(),
+        }
+    }
+
     /// Returns the queue's new options. `present` holds its current options, or `None` for a new queue.
     pub fn apply(&self, present: Option<QueueOptions>) -> Result<QueueOptions, ConfigureError> {
         let defaults = QueueOptions::default();
         let was_encrypted = present.as_ref().is_some_and(|present| present.encryption_enabled);
-        let mut o = match (self.mode, present) {
-            (Mode::Merge, Some(present)) => present,
-            // `ordered` is the kind of the queue, which a client that does not know it must not change.
-            (Mode::Replace, Some(present)) => QueueOptions { ordered: present.ordered, ..defaults.clone() },
-            (_, None) if self.labels_from_name => {
-                let mut parts = self.queue.split('.').map(str::to_owned);
-                let (namespace, task) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-                QueueOptions { namespace, task, ..defaults.clone() }
-            }
-            (_, None) => defaults.clone(),
-        };
+        let mut o = self.omitted_options(present);
         self.text("namespace", &defaults.namespace, &mut o.namespace)?;
         self.text("task", &defaults.task, &mut o.task)?;
         self.integer("leaseTime", defaults.lease_time, &mut o.lease_time)?;

@@ -31,7 +31,6 @@ pub enum Kind {
     QueuePaused,
     QueueFull,
     QueueGrowing,
-    OptionsRemoved,
     KeyMissing,
     DeadLetters,
     ExpiredUnread,

@@ -73,17 +73,6 @@ fn diagnose(symptom: &Symptom) -> Option<Problem> {
                 .with_queue_command(&options)
                 .sized(amount, "expired")
         }
-        Kind::OptionsRemoved => {
-            let removed = symptom.removed_options.as_ref()?;
-            let found = format!(
-                "A configure request removed {} by omission. Workers that declare their queue at start do this.",
-                removed.join(", ")
-            );
-            let remedy = "Remove that declaration, or send it with the mode merge. To accept the change, set the options \
-                          to their defaults. To restore them, run:";
-            let problem = of_queue("lost options").explained(found, remedy).sized(amount, "removed");
-            problem.with_queue_command(&format!("--set {}", removed.join(" --set ")))
-        }
         Kind::LateAcks => {
             let group = symptom.group_name.as_deref().filter(|group| *group != TEST_GROUP)?;
             let found =

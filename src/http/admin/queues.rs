@@ -87,7 +87,7 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     check_name("queue", &request.queue)?;
     let ignored = std::mem::take(&mut request.ignored);
     let declines_encryption = request.declines_encryption();
-    let (queue, removed) = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
+    let queue = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
     let mut body = json!({
         "configured": true,
         "queueId": state.broker()?.ids().queue(queue.id),
@@ -102,10 +102,8 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
         body["ignored"] = ignored.iter().map(|field| field.name.as_str()).collect();
     }
     let conflicts = options::conflicts::warnings(&queue.options);
-    let removed = removed.iter().map(|option| options::removed::warning(option));
     let kept = (declines_encryption && queue.options.encryption_enabled).then(|| ENCRYPTION_KEPT.to_owned());
-    let warnings: Vec<String> =
-        ignored.into_iter().map(|field| field.warning).chain(conflicts).chain(removed).chain(kept).collect();
+    let warnings: Vec<String> = ignored.into_iter().map(|field| field.warning).chain(conflicts).chain(kept).collect();
     if !warnings.is_empty() {
         body["warnings"] = warnings.into();
     }

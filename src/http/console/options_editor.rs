@@ -214,7 +214,7 @@ pub async fn configure(state: AppState, visitor: Visitor, body: CommandBody) -> 
 }
 
 async fn save(state: &AppState, visitor: &Visitor, request: ConfigureRequest, done: &Html) -> PageResult {
-    let (queue, _) = state.broker()?.queue_admin().configure(visitor.caller.tenant, request).await?;
+    let queue = state.broker()?.queue_admin().configure(visitor.caller.tenant, request).await?;
     state.broker()?.console().forget();
     queue_page(state, visitor, &queue.name, &Query::default(), outcome(Health::Ok, done)).await
 }

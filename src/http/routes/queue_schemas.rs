@@ -137,7 +137,7 @@ pub const CONFIGURE_REQUEST: Schema = component(
         optional(
             "mode",
             words(&["replace", "merge"]),
-            "`replace` (the default) resets omitted options to their defaults; `merge` keeps them",
+            "`replace` (the default) resets omitted options to their defaults, except for Regent's own; `merge` keeps all",
         ),
     ],
 );

@@ -22,26 +22,6 @@ pub struct KindFacts {
 }
 
 impl Store {
-    /// Adds `removed` to the queue's list of options that `configure` has reset in the last day, and takes the `named`
-    /// options off that list.
-    pub async fn record_removed_options(&self, queue: QueueId, removed: &[String], named: &[&str]) -> StoreResult<()> {
-        sqlx::query(
-            "UPDATE queen.queues SET removed_options = nullif(ARRAY( \
-                 SELECT entry FROM unnest(removed_options) AS entry \
-                 WHERE options_removed_at > now() - interval '1 day' AND split_part(entry, '=', 1) <> ALL ($3::text[]) \
-                 UNION SELECT unnest($2::text[]) ORDER BY 1), '{}'), \
-               options_removed_at = CASE WHEN cardinality($2) > 0 THEN now() ELSE options_removed_at END \
-             WHERE id = $1 AND (removed_options IS NOT NULL OR cardinality($2::text[]) > 0)",
-        )
-        .bind(queue.0)
-        .bind(removed)
-        .bind(named)
-        .execute(&self.pool)
-        .timed("configure")
-        .await?;
-        Ok(())
-    }
-
     pub async fn kind_facts(&self, queue: QueueName<&str>) -> StoreResult<KindFacts> {
         let sql = "SELECT min(g.name) FILTER (WHERE g.conflation) AS conflating_group, \
                (SELECT min(name) FROM queen.stream_queries WHERE tenant = $1 AND source_queue = $2) AS stream_query \

@@ -47,7 +47,7 @@ const TAKE_BACKLOGS: &str = "WITH due AS MATERIALIZED (SELECT s.*, g.groups, sum
 /// messages for longer.
 const SYMPTOMS: &str = concat!(
     "SELECT x.kind AS symptom, q.tenant, q.name AS queue, x.group_name, x.amount, x.since, \
-       CASE WHEN q.max_wait_time_seconds = x.seconds THEN 'maxWaitTimeSeconds' ELSE 'retentionSeconds' END AS option, x.seconds, q.removed_options FROM ( \
+       CASE WHEN q.max_wait_time_seconds = x.seconds THEN 'maxWaitTimeSeconds' ELSE 'retentionSeconds' END AS option, x.seconds FROM ( \
        SELECT 'queue_paused' AS kind, id AS queue_id, NULL::text AS group_name, paused_at AS since, NULL::bigint AS seconds, \
          coalesce((SELECT pending FROM queen.stats WHERE queue_id = id), 0) AS amount FROM queen.queues WHERE paused_at IS NOT NULL \
        UNION ALL SELECT 'dead_letters', s.queue_id, NULL, d.since, NULL, d.letters FROM queen.stats s, LATERAL ( \
@@ -57,8 +57,6 @@ const SYMPTOMS: &str = concat!(
                  FROM (SELECT failed_at FROM queen.dead_letters WHERE queue_id = s.queue_id ORDER BY failed_at DESC LIMIT $1) d) d) d \
          WHERE s.dead_letters > 0 \
            AND (SELECT failed_at FROM queen.dead_letters WHERE queue_id = s.queue_id ORDER BY failed_at DESC LIMIT 1) > now() - interval '1 hour' \
-       UNION ALL SELECT 'options_removed', id, NULL, options_removed_at, NULL, cardinality(removed_options) FROM queen.queues \
-         WHERE removed_options IS NOT NULL AND options_removed_at BETWEEN now() - interval '1 day' AND now() + interval '1 day' \
        UNION ALL SELECT 'expired_unread', queue_id, NULL, min(first_at), max(seconds), sum(messages)::bigint \
          FROM queen.unread_expiries GROUP BY queue_id \
        UNION ALL SELECT 'late_acks', g.queue_id, g.name, NULL, NULL, r.late_acks FROM (",
@@ -125,8 +123,6 @@ pub struct Symptom {
     /// For expired messages, the queue option that deleted them, and its value.
     pub option: String,
     pub seconds: Option<i64>,
-    /// The options that `configure` has reset by omission, each as `name=former value`.
-    pub removed_options: Option<Vec<String>>,
 }
 
 impl Store {

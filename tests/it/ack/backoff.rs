@@ -146,7 +146,7 @@ async fn bad_values_are_refused_by_name_and_change_nothing() {
     let cursor = super::cursor(&broker).await;
     assert_eq!((cursor.leased, cursor.batch_retry_count, cursor.held_for), (true, 0, None));
 
-    broker.configure("q", json!({})).await;
+    broker.configure("q", set.as_object().unwrap().keys().map(|name| (name.clone(), json!(null))).collect()).await;
     let reset = merged().await;
     assert!(set.as_object().unwrap().keys().all(|name| reset.get(name).is_none()), "{reset}");
 }

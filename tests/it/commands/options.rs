@@ -86,6 +86,7 @@ async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
                      "maxConcurrencyPerPartition": 3, "maxRatePerPartition": 0.000_125});
     let help = says(&broker, 0, &["queue", "--help"]).await;
     for options in [odd, json!({})] {
+        broker.delete_queue("q").await;
         broker.configure("q", options).await;
         let (shown, mut flags) = (says(&broker, 0, &["queue", "q"]).await, Vec::new());
         let rows = shown.lines().skip_while(|line| !line.starts_with("OPTION")).skip(1);

@@ -9,9 +9,9 @@ mod failures;
 mod features;
 mod history;
 mod limits;
+mod own_options;
 mod pacing;
 mod partition_limits;
-mod removed_options;
 mod reports;
 mod waiting;
 

@@ -22,6 +22,7 @@ async fn a_fallback_delay_is_limited_and_yields_to_other_delays() {
             (json!({}), "retry", None, 0.0, 0.0),
         ] {
             options["retryLimit"] = 10.into();
+            options.as_object_mut().unwrap().entry("retryDelayMax").or_insert(0.into());
             broker.configure("jobs", options.clone()).await;
             expire(&broker).await;
             let mut item = nack(&broker.pop(&pop()).await.messages[0], status, true);
