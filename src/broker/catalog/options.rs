@@ -105,7 +105,7 @@ pub enum ConfigureError {
     /// An option has an invalid value.
     #[error("{name} {why}")]
     Option { name: &'static str, why: String },
-    /// A strict request names an option that has no effect. Holds the sentence that says why.
+    /// A strict request names an option that has no effect, or that another one defeats. Holds the sentence that says why.
     #[error("nothing was changed, because {0}")]
     NoEffect(String),
 }
@@ -189,10 +189,12 @@ impl ConfigureRequest {
         self.settings.contains_key(option)
     }
 
-    /// Refuses a strict request if it names an option that has no effect among the queue's new `options`.
+    /// Refuses a strict request if it names an option that has no effect among the queue's new `options`, or that lets
+    /// messages expire while they wait.
     pub fn check_effects(&self, options: &QueueOptions) -> Result<(), ConfigureError> {
-        let idle = conflicts::idle_options(options).find(|(name, _)| self.is_strict && self.names(name));
-        idle.map_or(Ok(()), |(_, why)| Err(ConfigureError::NoEffect(why)))
+        let idle = conflicts::idle_options(options).find(|(name, _)| self.names(name)).map(|(_, why)| why);
+        let why = idle.or_else(|| conflicts::named_early_expiry(options, |name| self.names(name)));
+        why.filter(|_| self.is_strict).map_or(Ok(()), |why| Err(ConfigureError::NoEffect(why)))
     }
 
     /// Whether the request names `encryptionEnabled` without asking for encryption.

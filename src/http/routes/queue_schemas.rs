@@ -133,7 +133,11 @@ pub const CONFIGURE_REQUEST: Schema = component(
             BOOLEAN,
             "Whether a new queue gets `namespace` and `task` from its name, as with a push",
         ),
-        optional("strict", BOOLEAN, "Whether an unknown option, or one without an effect, fails the request"),
+        optional(
+            "strict",
+            BOOLEAN,
+            "Whether an unknown or ineffective option, or a wait beyond the retention, fails the request",
+        ),
         optional(
             "mode",
             words(&["replace", "merge"]),

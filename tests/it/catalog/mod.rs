@@ -1,4 +1,5 @@
 //! Queues: made, configured, deleted.
 
 mod configure;
+mod early_expiry;
 mod queue;

@@ -2,8 +2,13 @@
 
 use crate::store::catalog::queues::QueueOptions;
 
-/// The sum of a message's retry delays covers at most this many retries.
-const RETRIES_MAX: i32 = 1_000;
+/// The sum of a message's retry delays follows their growth for this many retries, and then repeats the last delay.
+const GROWING_RETRIES_MAX: i32 = 1_000;
+/// The options that decide when a message is deleted, first delivered, and last retried.
+const LIFETIME: [&str; 5] =
+    ["retentionEnabled", "retentionSeconds", "maxWaitTimeSeconds", "retentionSinkHold", "retentionSinkHoldMaxSeconds"];
+const DELIVERY: [&str; 2] = ["delayedProcessing", "windowBuffer"];
+const RETRIES: [&str; 5] = ["delayedProcessing", "retryLimit", "retryDelay", "retryBackoff", "retryDelayMax"];
 
 /// Returns a warning for each option that is defeated by another one.
 pub fn warnings(options: &QueueOptions) -> impl Iterator<Item = String> {
@@ -51,22 +56,34 @@ pub fn expiry_before_delivery(options: &QueueOptions) -> Option<String> {
     })
 }
 
-/// Returns a warning if messages expire before their first delivery, or before their last retry.
+/// Says why messages would expire before their first delivery or their last retry, if a named option is involved.
+pub(super) fn named_early_expiry(options: &QueueOptions, is_named: impl Fn(&str) -> bool) -> Option<String> {
+    let involves = |delays: &[&str]| LIFETIME.iter().chain(delays).any(|name| is_named(name));
+    let before_delivery = expiry_before_delivery(options).filter(|_| involves(&DELIVERY));
+    before_delivery.or_else(|| expiry_before_last_retry(options).filter(|_| involves(&RETRIES)))
+}
+
 fn early_expiry(options: &QueueOptions) -> Option<String> {
-    let (age, rule) = lifetime(options)?;
+    named_early_expiry(options, |_| true)
+}
+
+fn expiry_before_last_retry(options: &QueueOptions) -> Option<String> {
+    let (age, rule) = lifetime(options).filter(|_| options.retry_delay > 0)?;
+    // Without a limit, retention is meant to end the retries, so only the first one must fit.
+    let retries = if options.retry_limit == i32::MAX { 1 } else { options.retry_limit };
     let longest = f64::from(if options.retry_delay_max > 0 { options.retry_delay_max } else { i32::MAX });
-    let delays = std::iter::successors(Some(f64::from(options.retry_delay.max(0)).min(longest)), |delay| {
-        Some((delay * options.retry_backoff.0).min(longest))
-    });
-    let retries_ms: f64 = delays.take(options.retry_limit.clamp(0, RETRIES_MAX) as usize).sum();
+    let (mut delay, mut retries_ms) = (f64::from(options.retry_delay).min(longest), 0.0);
+    for _ in 0..retries.min(GROWING_RETRIES_MAX) {
+        retries_ms += delay;
+        delay = (delay * options.retry_backoff.0).min(longest);
+    }
+    retries_ms += delay * f64::from(retries.max(GROWING_RETRIES_MAX) - GROWING_RETRIES_MAX);
     let last_retry = f64::from(options.delayed_processing.max(0)) + retries_ms / 1_000.0;
-    expiry_before_delivery(options).or_else(|| {
-        (last_retry >= f64::from(age)).then(|| {
-            format!(
-                "retryDelay spreads the retries of a message over {last_retry:.0} s, but {rule} deletes it after {age} s, \
-                 without a dead letter"
-            )
-        })
+    (retries > 0 && last_retry >= f64::from(age)).then(|| {
+        format!(
+            "retryDelay spreads the retries of a message over {last_retry:.0} s, but {rule} deletes it after {age} s, \
+             without a dead letter"
+        )
     })
 }
 
