@@ -33,12 +33,21 @@ models! {
 
 pub const ERROR: Schema = ErrorResponse::SCHEMA;
 
+/// The size limit that a request body has exceeded, in bytes.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum BodyLimit {
+    #[error("request body too large: the broker accepts at most {0} bytes (--body-bytes-max)")]
+    Broker(usize),
+    #[error("request body too large: this route accepts at most {0} bytes")]
+    Route(usize),
+}
+
 #[derive(Debug)]
 pub enum ApiError {
     /// A 400. The message names the invalid field.
     BadRequest(String),
     /// A 413 in plain text, for a body that exceeds the route's limit.
-    TooLarge,
+    TooLarge(BodyLimit),
     Broker(BrokerError),
 }
 
@@ -71,10 +80,9 @@ impl IntoResponse for ApiError {
                 count("bad_request");
                 return envelope(StatusCode::BAD_REQUEST, &text);
             }
-            ApiError::TooLarge => {
+            ApiError::TooLarge(limit) => {
                 count("bad_request");
-                let response =
-                    (StatusCode::PAYLOAD_TOO_LARGE, [(header::CONNECTION, "close")], "request body too large");
+                let response = (StatusCode::PAYLOAD_TOO_LARGE, [(header::CONNECTION, "close")], limit.to_string());
                 return response.into_response();
             }
             ApiError::Broker(error) => error,

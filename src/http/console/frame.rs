@@ -168,7 +168,7 @@ impl IntoResponse for PageError {
     fn into_response(self) -> Response {
         let why = match &self.0 {
             ApiError::BadRequest(text) => text.clone(),
-            ApiError::TooLarge => "The request is too large.".to_owned(),
+            ApiError::TooLarge(limit) => limit.to_string(),
             ApiError::Broker(BrokerError::NotConnectedYet) => {
                 "The broker has not started yet. Its log and regent doctor say what it is waiting for.".to_owned()
             }

@@ -21,7 +21,7 @@ use crate::http::authentication::refusal::Refusal;
 use crate::http::authentication::tenants::Tenants;
 use crate::http::authentication::{AdmissionError, Guard, LIMITED_WAITS};
 use crate::http::console::sign_in;
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, BodyLimit};
 use crate::http::middleware::metered::Metered;
 use crate::http::middleware::origin::Origins;
 use crate::http::request::drain::drain_body;
@@ -57,7 +57,9 @@ impl Entry {
         }
         let announced = request.headers().get(header::CONTENT_LENGTH);
         let announced = announced.and_then(|value| value.to_str().ok()).and_then(|text| text.parse::<u64>().ok());
-        announced.is_some_and(|bytes| bytes > self.body_bytes_max as u64).then(|| ApiError::TooLarge.into_response())
+        announced
+            .is_some_and(|bytes| bytes > self.body_bytes_max as u64)
+            .then(|| ApiError::TooLarge(BodyLimit::Broker(self.body_bytes_max)).into_response())
     }
 }
 

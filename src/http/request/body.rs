@@ -9,6 +9,7 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::time::Duration;
 
+use axum::BoxError;
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::Version;
@@ -20,7 +21,7 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::upload::{Size, Upload};
 use crate::broker::concurrency::memory::{Held, Memory, Purpose, overloaded};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::http::error::{ApiError, ApiResult};
+use crate::http::error::{ApiError, ApiResult, BodyLimit};
 use crate::http::request::audited::BodyRecorder;
 use crate::http::request::drain::drain_body;
 use crate::http::request::gzip;
@@ -133,8 +134,7 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
             Ok((mut bytes, mut held)) => {
                 let is_json = matches!(bytes[..], [b'{' | b'[', 1..=0xFF, ..]);
                 if !(is_json && (K::CHECKS_UTF8 || str::from_utf8(&bytes).is_ok())) {
-                    let bytes_max = K::BYTES_MAX.min(state.body_bytes_max);
-                    bytes = as_utf8(bytes, bytes_max)?;
+                    bytes = as_utf8::<K>(bytes, state.body_bytes_max)?;
                     held = Box::pin(state.memory.cover(held, K::PURPOSE, K::cost(bytes.len()))).await?;
                 }
                 if let Some(recorder) = recorder {
@@ -151,10 +151,11 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
 }
 
 /// Removes a byte order mark and converts UTF-16, which can make the body longer by half.
-fn as_utf8(body: Bytes, bytes_max: usize) -> ApiResult<Bytes> {
+fn as_utf8<K: Kind>(body: Bytes, bytes_max: usize) -> ApiResult<Bytes> {
     match long_work::on_bytes(body.len(), || text::decode(&body)).map_err(ApiError::bad_body)? {
         Cow::Borrowed(text) => Ok(body.slice_ref(text.as_bytes())),
-        Cow::Owned(text) if text.len() > bytes_max => Err(ApiError::TooLarge),
+        Cow::Owned(text) if text.len() > K::BYTES_MAX => Err(ApiError::TooLarge(BodyLimit::Route(K::BYTES_MAX))),
+        Cow::Owned(text) if text.len() > bytes_max => Err(ApiError::TooLarge(BodyLimit::Broker(bytes_max))),
         Cow::Owned(text) => Ok(text.into_bytes().into_boxed_slice().into()),
     }
 }
@@ -189,16 +190,22 @@ async fn decoded(request: Request, state: &AppState) -> ApiResult<Body> {
     let mut body = request.into_body();
     // `middleware/entry.rs` has already rejected an excessive `Content-Length`, so this mainly limits chunked bodies.
     if body.size_hint().exact().is_none_or(|bytes| bytes > state.body_bytes_max as u64) {
-        body = Body::new(Limited::new(body, state.body_bytes_max));
+        body = limited(body, state.body_bytes_max);
     }
     match decoder_memory {
         Ok(None) => Ok(body),
-        Ok(Some(held)) => Ok(Body::new(Limited::new(gzip::decompressed(body, held), state.body_bytes_max))),
+        Ok(Some(held)) => Ok(limited(gzip::decompressed(body, held), state.body_bytes_max)),
         Err(error) => {
             drain_body(&mut body).await;
             Err(error)
         }
     }
+}
+
+fn limited(body: Body, bytes_max: usize) -> Body {
+    let with_limit =
+        move |error: BoxError| if error.is::<LengthLimitError>() { BodyLimit::Broker(bytes_max).into() } else { error };
+    Body::new(Limited::new(body, bytes_max).map_err(with_limit))
 }
 
 async fn read<K: Kind>(
@@ -209,7 +216,7 @@ async fn read<K: Kind>(
 ) -> ApiResult<(Bytes, Held)> {
     let announced = stream.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     if announced.is_some_and(|bytes| bytes > K::BYTES_MAX) {
-        return Err(ApiError::TooLarge);
+        return Err(ApiError::TooLarge(BodyLimit::Route(K::BYTES_MAX)));
     }
     let first = next_piece(stream).await?.unwrap_or_default();
     if announced != Some(first.len()) {
@@ -236,7 +243,7 @@ async fn gather<K: Kind>(
     loop {
         let (length, now) = (whole.len() + piece.len(), Instant::now());
         if length > K::BYTES_MAX {
-            return Err(ApiError::TooLarge);
+            return Err(ApiError::TooLarge(BodyLimit::Route(K::BYTES_MAX)));
         }
         let all = announced.unwrap_or(length).max(length);
         let quick_for = slack + FAST_UPLOAD.mul_f64(length as f64 / all.max(1) as f64);
@@ -284,8 +291,8 @@ async fn next_piece(stream: &mut Body) -> ApiResult<Option<Bytes>> {
 fn unreadable(error: &axum::Error) -> ApiError {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(error) = cause {
-        if error.is::<LengthLimitError>() {
-            return ApiError::TooLarge;
+        if let Some(limit) = error.downcast_ref() {
+            return ApiError::TooLarge(*limit);
         }
         let is_interrupted = |io: &std::io::Error| matches!(io.kind(), ErrorKind::TimedOut | ErrorKind::UnexpectedEof);
         if error.downcast_ref().is_some_and(is_interrupted) {

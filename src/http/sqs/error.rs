@@ -145,7 +145,7 @@ impl From<ApiError> for SqsError {
     fn from(error: ApiError) -> SqsError {
         match error {
             ApiError::BadRequest(why) => invalid(why),
-            ApiError::TooLarge => invalid("The request is too large."),
+            ApiError::TooLarge(limit) => invalid(limit.to_string()),
             ApiError::Broker(error) => error.into(),
         }
     }

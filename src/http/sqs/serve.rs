@@ -172,8 +172,8 @@ async fn read_body(state: &AppState, head: &Parts, body: Body) -> SqsResult<Requ
     *request.version_mut() = head.version;
     let is_batch = || head.headers.get(TARGET_HEADER).is_some_and(|target| target.as_bytes().ends_with(b"Batch"));
     let mut body = RequestBody::<SqsBody>::from_request(request, state).await.map_err(|error| match error {
-        ApiError::TooLarge if is_batch() => Fault::BatchRequestTooLong.because("The request is too large."),
-        ApiError::TooLarge => too_long(content::BYTES_MAX.min(state.body_bytes_max)),
+        ApiError::TooLarge(limit) if is_batch() => Fault::BatchRequestTooLong.because(limit.to_string()),
+        ApiError::TooLarge(_) => too_long(content::BYTES_MAX.min(state.body_bytes_max)),
         error => error.into(),
     })?;
     if let Some(query) = head.uri.query() {

@@ -276,7 +276,7 @@ fn elements<'a>(field: Field<'a>, name: &dyn fmt::Display) -> Result<Vec<&'a Raw
 fn text_of(error: ApiError) -> String {
     match error {
         ApiError::BadRequest(text) => text,
-        ApiError::TooLarge => "the request body is too large".to_owned(),
+        ApiError::TooLarge(limit) => limit.to_string(),
         ApiError::Broker(error) => error.to_string(),
     }
 }

@@ -59,7 +59,7 @@ async fn a_damaged_or_oversized_gzip_body_stores_nothing() {
     }
     let bomb = gzip(&push_of(&"x".repeat(100_000)));
     assert!(bomb.len() < 2000);
-    client.push_body(bomb).await.expect(413);
+    assert!(client.push_body(bomb).await.expect(413).text.contains("--body-bytes-max"));
     broker.with(&[("content-encoding", "br")]).push_body(whole).await.expect_refusal(&["Content-Encoding br", "gzip"]);
     broker.get("/api/v1/resources/queues/q").await.expect(404);
 }

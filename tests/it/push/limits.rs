@@ -32,9 +32,11 @@ async fn a_declared_length_above_64_mib_is_a_413_in_plain_text() {
         );
         let reply = exchange(broker.address, request.as_bytes()).await;
         assert_eq!(reply.status, 413, "{path}");
-        assert!(!reply.body.starts_with(b"{"), "not the JSON envelope");
+        assert!(reply.body.ends_with(b"at most 67108864 bytes (--body-bytes-max)"), "{reply:?}");
         assert!(reply.header("content-type").is_none_or(|t| t.starts_with("text/plain")), "{reply:?}");
     }
+    let command = broker.post("/api/v1/configure", vec![b' '; (1 << 20) + 1]).await.expect(413);
+    assert!(command.text.ends_with("this route accepts at most 1048576 bytes"), "{}", command.text);
     assert!(broker.is_healthy().await);
 }
 
