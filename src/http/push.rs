@@ -29,6 +29,7 @@ use crate::http::request::extract::check_name;
 use crate::http::routes::message_schemas::{PUSH_REQUEST, PUSH_RESPONSES};
 use crate::http::routes::{Route, route};
 use crate::ids::{DEFAULT_PARTITION, Offset};
+use crate::input::nesting;
 use crate::spans;
 
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
@@ -223,6 +224,7 @@ fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> ApiResult<PushItem<'a>> 
             other => other,
         })?;
     }
+    nesting::check(item.payload.get().as_bytes()).map_err(|why| ApiError::bad_body(format!("items[{index}].{why}")))?;
     Ok(PushItem {
         queue: item.queue.0.as_ref(),
         partition: partition.unwrap_or(DEFAULT_PARTITION),

@@ -5,6 +5,7 @@
 
 pub mod case;
 pub mod duration;
+pub mod nesting;
 pub mod pem;
 pub mod position;
 mod quantity;

@@ -12,6 +12,7 @@ use crate::cli::names::suggestion;
 use crate::cli::output::{CliResult, Failure};
 use crate::cli::values::{duration, header, milliseconds};
 use crate::ids::NAME_BYTES_MAX;
+use crate::input::nesting;
 
 /// How many field names an error message lists.
 const LISTED_FIELDS: usize = 12;
@@ -61,6 +62,7 @@ impl Envelope {
 
     /// Builds the JSON for one message of a push request. `payload` must be valid JSON.
     pub fn item(&self, queue: &str, payload: &str) -> Result<String, String> {
+        nesting::check(payload.as_bytes()).map_err(|error| format!("the {error}"))?;
         let mut item = json!({ "queue": queue });
         for (key, fixed, field) in
             [("partition", &self.partition, &self.partition_field), ("transactionId", &self.id, &self.id_field)]

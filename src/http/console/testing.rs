@@ -21,6 +21,7 @@ use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 use crate::ids::DEFAULT_PARTITION;
+use crate::input::nesting;
 use consumer::{Received, consume};
 
 pub const ROUTES: &[Route] = &[
@@ -109,6 +110,7 @@ fn payload(text: &str) -> Result<&RawValue, String> {
     if text.trim().is_empty() {
         return Err("Enter a payload.".to_owned());
     }
+    nesting::check(text.as_bytes()).map_err(|error| format!("The {error}."))?;
     serde_json::from_str(text)
         .map_err(|error| format!("{} Put plain text in double quotes.", invalid_json(text, &error)))
 }

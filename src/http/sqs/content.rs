@@ -14,6 +14,7 @@ use super::error::{SqsResult, invalid};
 use super::wire::is_allowed_text;
 use super::wire::params::Params;
 use crate::ids::Offset;
+use crate::input::nesting;
 
 /// The size limit for one message, and for all messages of a batch.
 pub const BYTES_MAX: usize = 1 << 20;
@@ -145,9 +146,11 @@ pub fn attributes_digest(attributes: &Attributes) -> Option<String> {
     (!attributes.is_empty()).then(|| hex::encode(digest.finalize()))
 }
 
-/// A JSON object or array is stored unchanged, so that native consumers see its structure. Other text becomes a string.
+/// A JSON object or array is stored unchanged, so that native consumers see its structure. Other text becomes a string,
+/// as does JSON that is nested too deeply for them.
 pub fn payload_of(body: &str) -> Cow<'_, [u8]> {
-    if body.starts_with(['{', '[']) && body.ends_with(['}', ']']) && serde_json::from_str::<IgnoredAny>(body).is_ok() {
+    let is_structure = body.starts_with(['{', '[']) && body.ends_with(['}', ']']);
+    if is_structure && serde_json::from_str::<IgnoredAny>(body).is_ok() && nesting::check(body.as_bytes()).is_ok() {
         return Cow::Borrowed(body.as_bytes());
     }
     Cow::Owned(serde_json::to_vec(body).unwrap_or_default())
@@ -181,5 +184,7 @@ mod tests {
         for body in ["{ \"a\": 1.0 }", " {}", "[1] [2]", "\"quoted\"", "null", "7", "a\r\n"] {
             assert_eq!(body_of(&payload_of(body)), body);
         }
+        let deep = "[".repeat(1001) + &"]".repeat(1001);
+        assert_eq!((payload_of(&deep)[0], body_of(&payload_of(&deep))), (b'"', deep.clone()));
     }
 }

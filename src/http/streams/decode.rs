@@ -19,6 +19,7 @@ use crate::http::json::refuse_safeguards;
 use crate::http::names::{STREAM_OUTPUT, UnknownName, check_declared};
 use crate::http::request::extract::check_name;
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX, QUEUE_MODE_GROUP};
+use crate::input::nesting;
 
 fn given<'t>(text: Option<&'t Text<'_>>) -> Option<&'t str> {
     text.map(|text| &*text.0).filter(|text| !text.is_empty())
@@ -236,6 +237,7 @@ pub fn decode(body: &[u8]) -> ApiResult<Request<'_>> {
         for (field, text) in [("queue", push.queue), ("partition", push.partition), ("transactionId", id)] {
             check_name(format_args!("push_items[{nth}].{field}"), text)?;
         }
+        nesting::check(push.payload).map_err(|error| ApiError::BadRequest(format!("push_items[{nth}].{error}")))?;
         let headers = item.headers.map_or(Ok(None), |raw| Headers::parse(raw.get()));
         item.checked_headers = headers.map_err(|error| ApiError::BadRequest(format!("push_items[{nth}].{error}")))?;
     }

@@ -19,6 +19,7 @@ use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::http::names::{TIMER, check_declared};
 use crate::http::push::delay as push_delay;
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX};
+use crate::input::nesting;
 
 const KEY_BYTES_MAX: usize = 512;
 
@@ -221,6 +222,7 @@ fn payload(fields: &Fields<'_>, bytes_max: usize) -> Result<(Vec<u8>, usize), Re
     if serde_json::from_slice::<&RawValue>(json).is_err() {
         return Err(bad("payload must be JSON".into()));
     }
+    nesting::check(json).map_err(|error| bad(error.to_string()))?;
     Ok((payload, open.len()))
 }
 

@@ -29,6 +29,7 @@ use crate::http::push::delay::{self as push_delay, DelayError};
 use crate::http::request::extract::check_name;
 use crate::http::timers::decode as timers;
 use crate::ids::{DEFAULT_PARTITION, QUEUE_MODE_GROUP, TransactionHash};
+use crate::input::nesting;
 
 #[cfg(test)]
 mod tests;
@@ -150,6 +151,7 @@ impl<'a> Request<'a> {
             check_name(format_args!("{at}.{field}"), text).map_err(text_of)?;
         }
         let payload = fields.payload.json().or(fields.data.json()).unwrap_or("{}");
+        nesting::check(payload.as_bytes()).map_err(|error| format!("{at}.{error}"))?;
         let trace_id = fields.trace_id.text().and_then(|text| Uuid::try_parse(&text).ok());
         let headers = fields.headers.json().map_or(Ok(None), Headers::parse);
         let headers = headers.map_err(|error| format!("{at}.{error}"))?;

@@ -6,6 +6,7 @@ mod dedup;
 mod guarded;
 mod limits;
 mod lost_responses;
+mod nesting;
 mod new_partitions;
 mod payloads;
 mod results;

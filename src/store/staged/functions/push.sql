@@ -11,7 +11,7 @@ BEGIN
         RETURN;
     END IF;
     INSERT INTO queen.staged_messages (tenant, queue, partition, transaction_id, payload)
-    SELECT t.id, push.queue, coalesce(nullif(push.partition, ''), 'Default'), nullif(push.transaction_id, ''), push.payload::json
+    SELECT t.id, push.queue, coalesce(nullif(push.partition, ''), 'Default'), nullif(push.transaction_id, ''), queen.checked_payload(push.payload)
     FROM (SELECT coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user),
                           queen.tenant_without_entry()) AS id OFFSET 0) t
     LEFT JOIN queen.queues q ON q.tenant = t.id AND q.name = push.queue
@@ -54,7 +54,7 @@ BEGIN
         RETURN queen.push_with_options(queue, partitions, payloads, transaction_ids, options);
     END IF;
     INSERT INTO queen.staged_messages (tenant, queue, partition, transaction_id, payload)
-    SELECT t.id, push_many.queue, coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), m.payload::json
+    SELECT t.id, push_many.queue, coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), queen.checked_payload(m.payload)
     FROM (SELECT coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user),
                           queen.tenant_without_entry()) AS id OFFSET 0) t
     LEFT JOIN queen.queues q ON q.tenant = t.id AND q.name = push_many.queue
@@ -131,7 +131,7 @@ BEGIN
 
     IF delay_ms IS NULL THEN
         INSERT INTO queen.staged_messages (tenant, queue, partition, transaction_id, payload, headers)
-        SELECT owner, push_with_options.queue, coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), m.payload::json, header_text
+        SELECT owner, push_with_options.queue, coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), queen.checked_payload(m.payload), header_text
         FROM unnest(partitions, payloads, transaction_ids) WITH ORDINALITY AS m (partition, payload, transaction_id, nth)
         ORDER BY m.nth;
     ELSE
@@ -145,7 +145,7 @@ BEGIN
         SELECT owner, push_with_options.queue,
             coalesce(timer_key, 'push-' || to_char(d.at AT TIME ZONE INTERVAL '0', 'YYYYMMDDHH24MISSUS') || '-' || gen_random_uuid()),
             d.at, queen.timer_message_id(d.at, called_at), options ->> 'delayMs' IS NULL,
-            coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), m.payload::json, header_text
+            coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), queen.checked_payload(m.payload), header_text
         FROM unnest(partitions, payloads, transaction_ids) WITH ORDINALITY AS m (partition, payload, transaction_id, nth)
         CROSS JOIN LATERAL (SELECT due_at + (m.nth - 1) * interval '1 microsecond' AS at) d
         ORDER BY m.nth;
