@@ -50,9 +50,11 @@ impl QueueAdmin {
             let old = Mutex::new(None);
             // This can still fail on the stored options, because parsing validated the request only against the
             // defaults.
-            let change = |present: Option<QueueRow>| {
+            let change = |present: Option<QueueRow>, was_encrypted: bool| {
                 *old.lock() = present.as_ref().map(|queue| queue.options.clone());
-                admin.new_options(&request, present)
+                let mut options = admin.new_options(&request, present)?;
+                options.encryption_enabled |= was_encrypted && !request.ends_encryption();
+                Ok(options)
             };
             let in_flight = "ordered cannot be set to true while messages are in flight or waiting for a retry";
             let configured = admin.queues.configure(name, change, BrokerError::Conflict(in_flight.to_owned())).await;

@@ -202,6 +202,12 @@ impl ConfigureRequest {
         self.names("encryptionEnabled") && self.apply(None).is_ok_and(|options| !options.encryption_enabled)
     }
 
+    /// Whether the request turns encryption off, which only `false` in a merge does.
+    pub fn ends_encryption(&self) -> bool {
+        let has_value = self.settings.get("encryptionEnabled").is_some_and(|value| !value.is_null());
+        self.mode == Mode::Merge && has_value && self.declines_encryption()
+    }
+
     /// Returns the values of the options that the request omits.
     fn omitted_options(&self, present: Option<QueueOptions>) -> QueueOptions {
         match (self.mode, present) {

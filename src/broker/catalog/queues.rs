@@ -70,6 +70,14 @@ impl QueueDirectory {
         Ok(self.read(vec![name.clone()], if_missing).await?.pop())
     }
 
+    /// Whether the queue encrypts its messages, or would if a push created it now.
+    pub async fn encrypts(&self, name: QueueName<&str>) -> BrokerResult<bool> {
+        match self.find(name).await? {
+            Some(queue) => Ok(queue.options.encryption_enabled),
+            None => Ok(Box::pin(self.store.was_encrypted(name)).await?),
+        }
+    }
+
     /// Whether all of the named queues exist. `names` must not contain duplicates.
     pub async fn all_exist(&self, names: Vec<QueueName<&str>>) -> BrokerResult<bool> {
         let unknown = names.into_iter().filter(|name| self.cached_named(*name).is_none());
@@ -155,7 +163,7 @@ impl QueueDirectory {
     pub async fn configure<E>(
         &self,
         name: QueueName<&str>,
-        change: impl Fn(Option<QueueRow>) -> Result<QueueOptions, E>,
+        change: impl Fn(Option<QueueRow>, bool) -> Result<QueueOptions, E>,
         in_flight: E,
     ) -> BrokerResult<Result<Queue, E>> {
         let configured = self.store.configure_queue(name, change, in_flight).await;

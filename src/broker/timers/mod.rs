@@ -176,14 +176,14 @@ pub async fn prepare(
             continue;
         }
         let called = producer.queue(&name.queue);
-        let Some(queue) = queues.find(called).await?.filter(|queue| queue.options.encryption_enabled) else {
+        if !queues.encrypts(called).await? {
             plain.insert(name.queue.clone());
             continue;
-        };
+        }
         if message.came_encrypted {
             let text = format!(
                 "queue {:?} has encryption enabled; send the plain payload, without the encrypted flag",
-                queue.name
+                name.queue
             );
             return Err(BrokerError::Invalid(text));
         }

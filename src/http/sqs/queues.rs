@@ -57,7 +57,7 @@ async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, cha
                     return Ok(());
                 }
                 profile = QueueProfile::clone(existing);
-            } else if row.options.encryption_enabled && changes.declines_encryption() {
+            } else if !is_new && row.options.encryption_enabled && changes.declines_encryption() {
                 return Err(Fault::QueueNameExists.because("An encrypted queue with this name exists."));
             } else if !is_new && !may_adopt {
                 return Err(Fault::AccessDenied

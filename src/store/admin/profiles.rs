@@ -47,7 +47,8 @@ impl Store {
         let mut tx = self.pool.begin().timed(DURING).await?;
         let mut is_new = false;
         if creates {
-            let sql = "INSERT INTO queen.queues (tenant, name, ordered, was_unordered) SELECT $1, $2, false, true \
+            let sql = "INSERT INTO queen.queues (tenant, name, ordered, was_unordered, encryption_enabled) \
+                 SELECT $1, $2, false, true, queen.was_encrypted($1, $2) \
                  WHERE (SELECT 1 FROM queen.queues WHERE tenant = $1 AND name = $2) IS NULL ON CONFLICT (tenant, name) DO NOTHING";
             let insert = sqlx::query(sql).bind(name.tenant.0).bind(name.name);
             is_new = insert.execute(&mut *tx).timed(DURING).await?.rows_affected() > 0;

@@ -2,8 +2,9 @@
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
-use sqlx::Row;
-use sqlx::postgres::PgRow;
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::query::QueryScalar;
+use sqlx::{Postgres, Row};
 use uuid::Uuid;
 
 use super::profile::StoredProfile;
@@ -271,13 +272,19 @@ impl Store {
         Ok(rows.into_iter().map(|(tenant, name)| QueueName { tenant: TenantId(tenant), name }).collect())
     }
 
-    /// Creates the missing queues with default options. A queue named `a.b` gets the namespace `a` and the task `b`.
+    /// Whether the queue with this name was encrypted at its latest deletion.
+    pub async fn was_encrypted(&self, queue: QueueName<&str>) -> StoreResult<bool> {
+        was_encrypted(queue).fetch_one(&self.pool).timed("finding queues").await
+    }
+
+    /// Creates the missing queues with default options, except that a deleted queue keeps its encryption. A queue named
+    /// `a.b` gets the namespace `a` and the task `b`.
     /// `names` must be sorted, so that concurrent calls cannot deadlock.
     pub async fn create_queues(&self, names: &[QueueName]) -> StoreResult<()> {
         let (tenants, names) = columns(names);
         sqlx::query(
-            "INSERT INTO queen.queues (tenant, name, namespace, task) \
-             SELECT tenant, name, split_part(name, '.', 1), split_part(name, '.', 2) \
+            "INSERT INTO queen.queues (tenant, name, namespace, task, encryption_enabled) \
+             SELECT tenant, name, split_part(name, '.', 1), split_part(name, '.', 2), queen.was_encrypted(tenant, name) \
              FROM unnest($1::uuid[], $2::text[]) AS u (tenant, name) \
              WHERE (SELECT 1 FROM queen.queues q WHERE q.tenant = u.tenant AND q.name = u.name) IS NULL \
              ON CONFLICT (tenant, name) DO NOTHING",
@@ -291,13 +298,14 @@ impl Store {
     }
 
     /// Creates the queue, or replaces its options with the result of `change`, which runs under the queue's row lock.
+    /// Its second argument says that the queue is missing, and was encrypted when it was deleted.
     ///
     /// `change` is called again if another request creates the queue concurrently. If it returns an error, nothing is
     /// written. The error `in_flight` is returned if the queue would become ordered while it has unfinished deliveries.
     pub async fn configure_queue<E>(
         &self,
         queue: QueueName<&str>,
-        change: impl Fn(Option<QueueRow>) -> Result<QueueOptions, E>,
+        change: impl Fn(Option<QueueRow>, bool) -> Result<QueueOptions, E>,
         in_flight: E,
     ) -> StoreResult<Result<QueueRow, E>> {
         loop {
@@ -305,7 +313,8 @@ impl Store {
             let present = lock_queue(&mut tx, queue).await?;
             let is_there = present.is_some();
             let unordered = present.as_ref().filter(|row| !row.options.ordered).map(|row| row.id);
-            let o = match change(present) {
+            let was_encrypted = !is_there && was_encrypted(queue).fetch_one(&mut *tx).timed("configure").await?;
+            let o = match change(present, was_encrypted) {
                 Ok(options) => options,
                 Err(refused) => return Ok(Err(refused)),
             };
@@ -419,6 +428,10 @@ async fn write_options(
     .fetch_optional(tx)
     .timed("configure")
     .await
+}
+
+fn was_encrypted(queue: QueueName<&str>) -> QueryScalar<'static, Postgres, bool, PgArguments> {
+    sqlx::query_scalar("SELECT queen.was_encrypted($1, $2)").bind(queue.tenant.0).bind(queue.name.to_owned())
 }
 
 /// Reads a queue and locks it against other changes, but not against pushes and pops.

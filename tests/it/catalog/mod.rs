@@ -1,5 +1,6 @@
 //! Queues: made, configured, deleted.
 
 mod configure;
+mod deleted_encryption;
 mod early_expiry;
 mod queue;

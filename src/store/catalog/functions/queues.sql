@@ -10,9 +10,10 @@ GRANT EXECUTE ON FUNCTION queen.default_tenant TO PUBLIC;
 CREATE OR REPLACE FUNCTION queen.record_queue_deletion() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    INSERT INTO queen.deleted_queues (tenant, name, deleted_at, snapshot, had_profile)
-    VALUES (OLD.tenant, OLD.name, clock_timestamp(), pg_current_snapshot(), OLD.profile IS NOT NULL)
-    ON CONFLICT (tenant, name) DO UPDATE SET deleted_at = excluded.deleted_at, snapshot = excluded.snapshot, had_profile = excluded.had_profile;
+    INSERT INTO queen.deleted_queues (tenant, name, deleted_at, snapshot, had_profile, was_encrypted)
+    VALUES (OLD.tenant, OLD.name, clock_timestamp(), pg_current_snapshot(), OLD.profile IS NOT NULL, OLD.encryption_enabled)
+    ON CONFLICT (tenant, name) DO UPDATE SET deleted_at = excluded.deleted_at, snapshot = excluded.snapshot, had_profile = excluded.had_profile,
+        was_encrypted = excluded.was_encrypted;
     DELETE FROM queen.deleted_queues WHERE ctid = ANY (ARRAY(
         SELECT ctid FROM queen.deleted_queues WHERE deleted_at < now() - interval '1 year'
         ORDER BY deleted_at LIMIT 10 FOR UPDATE SKIP LOCKED));
@@ -20,3 +21,12 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.record_queue_deletion FROM PUBLIC;
 CREATE TRIGGER record_deletion AFTER DELETE ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.record_queue_deletion();
+
+-- Whether the queue with this name was encrypted at its latest deletion. A queue that is created under that name then starts encrypted,
+-- because a running producer does not declare its queue again.
+CREATE OR REPLACE FUNCTION queen.was_encrypted(owner uuid, queue text) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM queen.deleted_queues d WHERE d.tenant = owner AND d.name = queue COLLATE "C" AND d.was_encrypted);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.was_encrypted TO PUBLIC;

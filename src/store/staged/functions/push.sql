@@ -15,7 +15,7 @@ BEGIN
     FROM (SELECT coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user),
                           queen.tenant_without_entry()) AS id OFFSET 0) t
     LEFT JOIN queen.queues q ON q.tenant = t.id AND q.name = push.queue
-    WHERE q.encryption_enabled IS NOT TRUE
+    WHERE NOT coalesce(q.encryption_enabled, queen.was_encrypted(t.id, push.queue))
       AND CASE WHEN q.max_stored_bytes > 0 OR EXISTS (SELECT FROM queen.system_state s WHERE s.key = 'disk_full')
           THEN queen.admit_push(t.id, push.queue, ARRAY[push.payload]) ELSE true END;
     IF NOT FOUND THEN
@@ -59,7 +59,7 @@ BEGIN
                           queen.tenant_without_entry()) AS id OFFSET 0) t
     LEFT JOIN queen.queues q ON q.tenant = t.id AND q.name = push_many.queue
     CROSS JOIN unnest(partitions, payloads, transaction_ids) WITH ORDINALITY AS m (partition, payload, transaction_id, nth)
-    WHERE q.encryption_enabled IS NOT TRUE
+    WHERE NOT coalesce(q.encryption_enabled, queen.was_encrypted(t.id, push_many.queue))
     ORDER BY m.nth;
     GET DIAGNOSTICS pushed = ROW_COUNT;
     IF pushed > 0 THEN
@@ -125,7 +125,7 @@ BEGIN
         RETURN 0;
     ELSIF payloads IS NULL OR EXISTS (SELECT FROM unnest(payloads) p WHERE p IS NULL) THEN
         RAISE EXCEPTION 'payload must not be null' USING ERRCODE = 'not_null_violation';
-    ELSIF EXISTS (SELECT FROM queen.queues q WHERE q.tenant = owner AND q.name = queue AND q.encryption_enabled) THEN
+    ELSIF coalesce((SELECT q.encryption_enabled FROM queen.queues q WHERE q.tenant = owner AND q.name = queue), queen.was_encrypted(owner, queue)) THEN
         PERFORM queen.refuse_encrypted(queue);
     END IF;
 
