@@ -91,9 +91,9 @@ impl Reads {
         &self.shared
     }
 
-    /// Reads the segments that cover one pop's offset ranges (`spans`). Once the response size limit is reached,
-    /// the remaining ranges get no segments.
-    pub async fn read(&self, spans: &[Span]) -> BrokerResult<Segments> {
+    /// Reads the segments that cover one pop's offset ranges (`spans`). Once the response size limit or the pop's own
+    /// `bytes_max` is reached, the remaining ranges get no segments from the database.
+    pub async fn read(&self, spans: &[Span], bytes_max: Option<usize>) -> BrokerResult<Segments> {
         let cached: Vec<_> = spans.iter().map(|span| self.cache.find(*span, DELIVERY_BYTES_MAX)).collect();
         let missing: Vec<Span> =
             spans.iter().zip(&cached).filter(|(_, found)| found.is_none()).map(|(span, _)| *span).collect();
@@ -103,19 +103,20 @@ impl Reads {
             return Ok(Segments { by_span, held: None, bytes: 0 });
         }
         meter().spans_read_from_database.increment(missing.len() as u64);
-        let read = Box::pin(self.read_missing(missing)).await?;
+        let read = Box::pin(self.read_missing(missing, bytes_max.unwrap_or(usize::MAX))).await?;
         let mut spans = read.by_span.into_iter();
         let by_span = cached.into_iter().map(|found| found.unwrap_or_else(|| spans.next().unwrap_or_default()));
         Ok(Segments { by_span: by_span.collect(), ..read })
     }
 
-    async fn read_missing(&self, spans: Vec<Span>) -> BrokerResult<Segments> {
+    async fn read_missing(&self, spans: Vec<Span>, bytes_max: usize) -> BrokerResult<Segments> {
         let messages = messages_of(&spans);
-        let first_read = (messages * FIRST_READ_BYTES_PER_MESSAGE).clamp(FIRST_READ_BYTES_MIN, FIRST_READ_BYTES_MAX);
+        let first_read =
+            (messages * FIRST_READ_BYTES_PER_MESSAGE).min(bytes_max).clamp(FIRST_READ_BYTES_MIN, FIRST_READ_BYTES_MAX);
         let cost = |bytes: usize| (COPIES + 1) * bytes + messages * MESSAGE_BYTES;
         let mut held = self.memory.take(Purpose::Request, cost(first_read)).await?;
         let mut rows = self.read_shared(spans, first_read, messages).await?;
-        drop_excess_segments(&mut rows, self.bytes_max());
+        drop_excess_segments(&mut rows, self.bytes_max().min(bytes_max));
         let left_out = || rows.iter().flatten().filter(|row| row.frames.is_empty());
         let more: usize = left_out().map(|row| row.payload_bytes).sum();
         let keys: Vec<SegmentKey> = left_out().map(|row| (row.partition, row.base_offset)).collect();

@@ -28,11 +28,13 @@ pub struct ClaimedSpan {
     /// Whether the group uses conflation, and so receives only the newest message of the range.
     pub conflating: bool,
     pub times: ReceiveTimes,
+    /// Whether the range ends before the partition's last message because of the pop's `maxBytes`.
+    pub is_cut: bool,
 }
 
 impl ClaimedSpan {
     pub fn new(queue: &Queue, group: GroupId, claimed: Claimed, times: ReceiveTimes) -> ClaimedSpan {
-        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: false, times }
+        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: false, times, is_cut: false }
     }
 
     /// Returns the first offset to deliver.
@@ -95,7 +97,7 @@ pub struct Delivered {
     /// Whether the delivery ends because this broker cannot decrypt the next message.
     pub is_before_undecryptable: bool,
     /// Whether the delivery ends because the next message would exceed the response's size limit.
-    is_before_size_limit: bool,
+    pub is_before_size_limit: bool,
     /// Whether the group uses conflation, and its one message is a replay. Such a message may be superseded.
     pub is_conflated_replay: bool,
     /// Set for a redelivery to a pop with `details=true`.
@@ -109,7 +111,12 @@ pub struct Delivered {
 impl Delivered {
     /// Whether the size limit has left out messages that no other pop can get until the lease ends.
     pub fn is_truncated(&self) -> bool {
-        self.is_before_size_limit && !self.span.claimed.lease_id.is_unordered()
+        (self.is_before_size_limit || self.span.is_cut) && !self.span.claimed.lease_id.is_unordered()
+    }
+
+    /// Whether the read has met a message that is hidden from the group.
+    pub fn has_hidden(&self) -> bool {
+        self.skipped.is_some() || self.runs.iter().any(|run| !run.hidden.is_empty())
     }
 
     /// Takes the messages out of the delivery, because the group must skip those from `offset` on.
@@ -202,6 +209,10 @@ pub fn deliver(
                     break;
                 }
             }
+            // The read also leaves out segments that would not fit.
+            let has_other_end = delivered.is_before_undecryptable || delivered.skipped.is_some();
+            delivered.is_before_size_limit |=
+                !space.is_empty && !has_other_end && delivered.end != Some(delivered.span.claimed.last);
             stopped.extend(delivered.is_before_undecryptable.then_some(delivered.span.claimed.partition));
             Ok(delivered)
         })

@@ -168,7 +168,7 @@ impl SqsReceiver {
             return Ok(());
         }
         let count: u64 = spans.iter().map(|span| span.claimed.last.0.abs_diff(span.claimed.first.0) + 1).sum();
-        let Segments { by_span, held, bytes } = self.deliverer.reads.read(&delivery::spans(&spans)).await?;
+        let Segments { by_span, held, bytes } = self.deliverer.reads.read(&delivery::spans(&spans), None).await?;
         let mut delivered =
             delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.deliverer.reads.bytes_max(), None, None)?;
         // A message that was erased since the first read would shift the offsets of its neighbours.

@@ -93,6 +93,7 @@ struct Shared {
     /// Executions of each of [`COUNTED`].
     executions: [AtomicUsize; COUNTED.len()],
     statements: AtomicUsize,
+    bytes_from_database: AtomicUsize,
 }
 
 impl Proxy {
@@ -118,6 +119,7 @@ impl Proxy {
             late,
             executions,
             statements: AtomicUsize::new(0),
+            bytes_from_database: AtomicUsize::new(0),
         });
         let of_listener = Arc::clone(&shared);
         tokio::spawn(async move {
@@ -127,6 +129,10 @@ impl Proxy {
             }
         });
         Proxy { url: database.url_at(address), shared }
+    }
+
+    pub fn bytes_from_database(&self) -> usize {
+        self.shared.bytes_from_database.load(Ordering::SeqCst)
     }
 
     /// Injects a fault at the next message that contains these bytes. A guarded push commits implicitly, so it counts
@@ -341,6 +347,7 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
             read = from_server.read(&mut answer) => match read {
                 Ok(count) if count > 0 => {
                     is_busy = false;
+                    shared.bytes_from_database.fetch_add(count, Ordering::SeqCst);
                     if shared.lags.load(Ordering::SeqCst) && rand::random_range(0..6) == 0 {
                         let lag = super::random_pause(&mut rand::rng(), 100..300);
                         lag.await;

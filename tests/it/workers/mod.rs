@@ -7,6 +7,7 @@ mod exact_acks;
 mod fallbacks;
 mod offsets;
 mod slow_batches;
+mod small_pops;
 
 use serde_json::{Value, json};
 

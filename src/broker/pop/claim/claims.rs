@@ -33,6 +33,8 @@ pub struct Claims {
     pub spent: Vec<Spent>,
     /// Whether a lease was dropped after its claim had listed the partition in `queen.leases`.
     pub is_list_outdated: bool,
+    /// Whether the last leased partition of an ordered queue has further messages.
+    pub has_more: bool,
 }
 
 impl Claims {
@@ -114,6 +116,7 @@ mod tests {
         let queue = QueueDirectory::new(Store::unreachable(1, Duration::from_secs(1))).keep_for_test(QueueId(1));
         let span = |(partition, attempt)| ClaimedSpan {
             times: Default::default(),
+            is_cut: false,
             queue: queue.clone(),
             group: GroupId(1),
             conflating: false,

@@ -20,6 +20,7 @@ mod guarded;
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -93,6 +94,14 @@ impl Source<'_> {
         self.request.lease_seconds_on(&self.queue.options)
     }
 
+    /// How many of `messages` will probably fit into `maxBytes`, judging by the group's last delivery. The read enforces the
+    /// limit exactly.
+    fn fitting(&self, messages: i64) -> i64 {
+        let Some(bytes_max) = self.request.worker.bytes_max else { return messages };
+        let fitting = bytes_max.checked_div(self.group.message_bytes.load(Ordering::Relaxed));
+        fitting.and_then(|count| i64::try_from(count.max(1)).ok()).map_or(messages, |count| count.min(messages))
+    }
+
     /// Builds the request to lease `candidates`, from the pop's parameters and the queue's options.
     fn claim(&self, candidates: Vec<(PartitionId, LeaseId)>, budget: Budget, takes_suspect: bool) -> Claim {
         let options = &self.queue.options;
@@ -117,14 +126,23 @@ impl Leaser {
     /// Leases messages until `budget` is spent or none is left, and adds them to `claims`.
     pub async fn lease(&self, source: Source<'_>, budget: &mut Budget, claims: &mut Claims) -> BrokerResult<()> {
         let Source { request, queue, group, .. } = source;
+        let (asked, earlier) = (budget.messages, claims.spans.len());
+        let fitting = source.fitting(asked);
+        budget.messages = fitting;
         if queue.is_paused_for(&request.group) {
             self.ready.close_gate_until_resumed(queue, group);
-            Ok(())
         } else if queue.options.limits_groups() {
-            Box::pin(self.lease_within_limits(source, budget, claims)).await
+            Box::pin(self.lease_within_limits(source, budget, claims)).await?;
         } else {
-            self.lease_up_to(source, budget, claims).await
+            self.lease_up_to(source, budget, claims).await?;
         }
+        match claims.spans.get_mut(earlier..).and_then(<[_]>::last_mut) {
+            Some(last) => last.is_cut = fitting < asked && budget.messages <= 0 && claims.has_more,
+            // The next queue of a pop by label may have smaller messages.
+            None if budget.messages == fitting => budget.messages = asked,
+            None => {}
+        }
+        Ok(())
     }
 
     /// Leases no more than the pop's share of `maxConcurrency` and `maxMessagesPerSecond`.
@@ -209,7 +227,8 @@ impl Leaser {
                     taken.settle(partition, verdict);
                 }
                 match outcome {
-                    ClaimOutcome::Claimed(claimed, _) => {
+                    ClaimOutcome::Claimed(claimed, has_more) => {
+                        claims.has_more = has_more && !claimed.is_suspect;
                         has_suspect |= claimed.is_suspect;
                         let span = ClaimedSpan {
                             conflating,

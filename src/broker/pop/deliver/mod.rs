@@ -9,6 +9,7 @@ mod skipping;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
@@ -136,7 +137,7 @@ impl Deliverer {
         let mut deliverable = Deliverable::new();
         let (mut delivered, held, bytes) = loop {
             let (mut delivered, held, bytes) = self.read(request, spans).await?;
-            if !delivered.iter().all(is_whole) && std::mem::take(&mut may_hide) {
+            if delivered.iter().any(Delivered::has_hidden) && std::mem::take(&mut may_hide) {
                 drop(held);
                 let leased = delivered.into_iter().map(|part| part.span).collect();
                 spans = Box::pin(self.finish_hidden(leased, &request.group, true)).await?;
@@ -189,7 +190,7 @@ impl Deliverer {
         });
         let Segments { by_span, held, bytes } = match prefetched.flatten() {
             Some(segments) => segments,
-            None => self.reads.read(&spans).await?,
+            None => self.reads.read(&spans, request.worker.bytes_max).await?,
         };
         let encrypted_bytes = if leased.iter().any(|span| span.queue.options.encryption_enabled) { bytes } else { 0 };
         let (bytes_max, asked) = (self.reads.bytes_max(), request.worker.bytes_max);
@@ -199,7 +200,22 @@ impl Deliverer {
             self.encryption.report_missing_key(span.queue.qualified_name());
             self.ready.bar(span.group, span.claimed.partition);
         }
+        if asked.is_some() {
+            self.record_sizes(&delivered, &request.group);
+        }
         Ok((delivered, held, bytes))
+    }
+
+    /// Records the size of each group's messages, from which its next pops derive how many to lease.
+    fn record_sizes(&self, delivered: &[Delivered], group_name: &str) {
+        for parts in delivered.chunk_by(|a, b| a.span.group == b.span.group) {
+            let messages = parts.iter().map(|part| part.hashes.len()).sum();
+            if let Some(bytes) = delivery::response_bytes(parts, group_name).checked_div(messages)
+                && let Some(group) = self.ready.groups.get(parts[0].span.group)
+            {
+                group.message_bytes.store(bytes, Ordering::Relaxed);
+            }
+        }
     }
 
     pub(in crate::broker) async fn reserve_response(&self, held: Option<Held>, bytes: usize) -> BrokerResult<Held> {
@@ -376,7 +392,7 @@ impl Deliverer {
         group: &str,
         is_charged: bool,
     ) -> BrokerResult<Vec<ClaimedSpan>> {
-        let read = self.reads.read(&delivery::spans(&leased)).await?;
+        let read = self.reads.read(&delivery::spans(&leased), None).await?;
         let (mut visible, mut hidden) = (Vec::new(), Vec::new());
         let mut cursors = BTreeMap::new();
         for (mut span, segments) in leased.into_iter().zip(&read.by_span) {
@@ -429,8 +445,15 @@ impl Deliverer {
             }
             (claimed.first, claimed.last) = (first, last);
         }
+        let partitions = delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition);
+        let unserved =
+            partitions.filter(|parts| parts.iter().all(|part| part.end.is_none() && part.is_before_size_limit));
+        let unserved: Vec<_> = unserved.map(|parts| (parts[0].span.group, parts[0].span.claimed.partition)).collect();
         delivered.retain(|part| part.end.is_some());
-        self.unordered.release(&released, Unacked::Undelivered).await
+        self.unordered.release(&released, Unacked::Undelivered).await?;
+        // Behind the partitions that were served, these would lose their turn again and again.
+        self.ready.groups.restore_turns(&unserved);
+        Ok(())
     }
 
     /// Returns the `maxMessagesPerSecond` tokens of the messages that were leased and not delivered, because a pop pays

@@ -27,6 +27,8 @@ pub struct ReadyGroup {
     pub(super) used_seconds: AtomicU64,
     /// The long polls that are waiting, or have been woken and are looking for messages.
     pub(in crate::broker::ready) long_polls: AtomicUsize,
+    /// The average size of a message in the latest response to a pop with `maxBytes`, or 0.
+    pub message_bytes: AtomicUsize,
 }
 
 impl ReadyGroup {
@@ -49,6 +51,7 @@ impl ReadyGroup {
             is_gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(0),
             long_polls: AtomicUsize::new(0),
+            message_bytes: AtomicUsize::new(0),
         })
     }
 

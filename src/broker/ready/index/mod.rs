@@ -118,6 +118,14 @@ impl Groups {
             && self.get(group).is_some_and(|group| group.state().is_leased_to_its_end(partition))
     }
 
+    /// Offers these partitions first again, after a pop has leased them and delivered nothing from them.
+    pub fn restore_turns(&self, cursors: &[(GroupId, PartitionId)]) {
+        const RESTORED_MAX: usize = 64;
+        for (group, partition) in cursors.iter().take(RESTORED_MAX).rev() {
+            self.get(*group).inspect(|group| group.state().restore_turn(*partition));
+        }
+    }
+
     /// Drops all states of a consumer group, which wakes the pops that wait in them.
     pub fn forget(&self, id: GroupId) {
         self.named.forget_group(id);

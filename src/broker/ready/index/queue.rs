@@ -62,6 +62,16 @@ impl ReadyQueue {
         }
     }
 
+    /// Moves a partition to the front if it is among the last that were appended.
+    pub fn move_recent_to_front(&mut self, partition: PartitionId) {
+        const SEARCHED_MAX: usize = 16_384;
+        let from_back = self.order.iter().rev().take(SEARCHED_MAX).position(|(listed, _)| *listed == partition);
+        if let Some(entry) = from_back.and_then(|nth| self.order.remove(self.order.len() - 1 - nth)) {
+            self.order.push_back(entry);
+            self.move_last_to_front();
+        }
+    }
+
     /// Removes the partition that has waited longest.
     pub fn pop(&mut self) -> Option<PartitionId> {
         let (partition, _) = self.order.pop_front()?;

@@ -273,6 +273,11 @@ impl GroupState {
         }
     }
 
+    /// Moves a partition that has just been offered again to the front of the queue.
+    pub fn restore_turn(&mut self, partition: PartitionId) {
+        self.queue.move_recent_to_front(partition);
+    }
+
     /// Adds a pop to the wait list. Pops are woken in arrival order, and each only once.
     pub fn park(&mut self, waiter: &Arc<Waiter>) {
         self.pops.park(waiter);
