@@ -60,12 +60,13 @@ fn pure(c: &mut Criterion) {
     });
 
     let position = Position { committed: Offset(-1), batch_end: Some(Offset(999)), retry_count: 0 };
-    let policy = RetryPolicy { retry_limit: 3, dead_letters: true };
+    let policy = RetryPolicy { retry_limit: 3, may_hold: false, dead_letters: true };
     let items: Vec<ResolvedItem> = (0..1000)
         .map(|n| ResolvedItem {
             status: AckStatus::Completed,
             location: Location::Span { first: Offset(n), last: Offset(n) },
             delay: None,
+            limit: Default::default(),
         })
         .collect();
     c.bench_function("decision on 1000 items", |b| {

@@ -57,8 +57,9 @@ Without --exec, each message is printed and then acknowledged.
 The messages of a partition are processed one at a time, in order. A message can be delivered more
 than once, for example after a crash. The command waits while the broker restarts or is overloaded.
 
-A failed message is retried after a delay, until the queue's retryLimit makes it a dead letter. On an
-ordered queue, its partition waits meanwhile, and --retry-delays is limited to one minute.
+A failed message is retried after a delay, and on an ordered queue its partition waits meanwhile. In a
+named partition, it keeps its place until it succeeds, unless --retry-limit or the queue sets a limit.
+Other messages become dead letters after three retries.
 
 SIGINT or SIGTERM stops the command after its running programs have finished. A second signal
 terminates those programs, and their messages are delivered again.

@@ -158,7 +158,7 @@ pub const TIMER: Vocabulary = Vocabulary {
 /// An ack, and the object around a batch of them.
 pub const ACK: Vocabulary = Vocabulary {
     place: Place::Body,
-    own: &["consumerGroup", "leaseId", "status", "delayMs", "keepLease"],
+    own: &["consumerGroup", "leaseId", "status", "delayMs", "keepLease", "keepOrder", "retryLimit"],
     foreign: &[(GROUP_NAMES, "consumerGroup"), (DELAY_NAMES, "delayMs")],
 };
 
@@ -173,6 +173,8 @@ pub const POP: Vocabulary = Vocabulary {
         "autoAck",
         "leaseSeconds",
         "fallbackMaxDeliveries",
+        "deliveryLimit",
+        "keepOrder",
         "namespace",
         "task",
     ],
@@ -181,7 +183,7 @@ pub const POP: Vocabulary = Vocabulary {
         (&["start"], "subscriptionMode"),
         (&["newestOnly"], "conflation"),
         (&["lease", "leaseTime", "visibilityTimeout"], "leaseSeconds"),
-        (&["maxDeliveries"], "fallbackMaxDeliveries"),
+        (&["maxDeliveries"], "deliveryLimit"),
         (&["partition", "partitionName", "partitionKey"], "the path /api/v1/pop/queue/QUEUE/partition/PARTITION"),
     ],
 };

@@ -2,7 +2,7 @@
 
 mod parameters;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Path, RawQuery};
 use axum::http::StatusCode;
@@ -15,6 +15,7 @@ use super::json;
 use super::names::{POP, Place, UnknownName};
 use super::state::AppState;
 use crate::broker::Broker;
+use crate::broker::ack::retries::AskedLimit;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::autopilot::Chosen;
 use crate::broker::catalog::groups::{Policy, Subscription};
@@ -280,12 +281,16 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
         },
         conflation,
         wants_details: query.boolean("details")?.unwrap_or(false),
-        fallback_deliveries_max: fallback_deliveries_max(query)?,
+        fallback_deliveries_max: deliveries_max(query, "fallbackMaxDeliveries")?.unwrap_or(0),
         low_priority_batch: low_priority_batch(query)?,
         worker: WorkerRules {
             prefers_lease_time: query.boolean("preferLeaseTime")?.unwrap_or(false),
             is_conflation_strict: query.boolean("strictConflation")?.unwrap_or(false),
             guards_start: query.boolean("guardStart")?.unwrap_or(false),
+            age: worker_age(query)?,
+            keeps_order: query.boolean("keepOrder")?.unwrap_or(false),
+            retry_limit: retry_limit(query)?,
+            deliveries_max: deliveries_max(query, "deliveryLimit")?,
             reports_unfinished: query.boolean("reportUnfinished")?.unwrap_or(false),
             bytes_max: bytes_max(query)?,
         },
@@ -306,11 +311,31 @@ fn low_priority_batch(query: &Query) -> ApiResult<Option<i64>> {
     }
 }
 
-fn fallback_deliveries_max(query: &Query) -> ApiResult<u16> {
-    let given = query.integer("fallbackMaxDeliveries")?.unwrap_or(0);
-    u16::try_from(given).ok().filter(|limit| i32::from(*limit) <= DELIVERIES_MAX).ok_or_else(|| {
-        ApiError::BadRequest(format!("fallbackMaxDeliveries must be from 0 to {DELIVERIES_MAX}, got {given}"))
-    })
+fn deliveries_max(query: &Query, name: &str) -> ApiResult<Option<u16>> {
+    let checked = |given: i64| {
+        let limit = u16::try_from(given).ok().filter(|limit| i32::from(*limit) <= DELIVERIES_MAX);
+        limit.ok_or_else(|| ApiError::BadRequest(format!("{name} must be from 0 to {DELIVERIES_MAX}, got {given}")))
+    };
+    query.integer(name)?.map(checked).transpose()
+}
+
+fn retry_limit(query: &Query) -> ApiResult<Option<AskedLimit>> {
+    let invalid = |text| ApiError::BadRequest(format!("retryLimit {}, got {text:?}", AskedLimit::EXPECTED));
+    query.text("retryLimit").map(|text| AskedLimit::parse(text).ok_or_else(|| invalid(text))).transpose()
+}
+
+fn worker_age(query: &Query) -> ApiResult<Option<(Duration, Instant)>> {
+    match query.integer("workerAgeMs")? {
+        Some(given @ ..0) => Err(ApiError::BadRequest(format!("workerAgeMs must be 0 or more, got {given}"))),
+        given => Ok(given.map(|ms| (Duration::from_millis(ms.unsigned_abs()), Instant::now()))),
+    }
+}
+
+fn render_retry_limit(out: &mut Vec<u8>, limit: Option<i32>) {
+    match limit {
+        Some(limit) => json::integer_after(out, b",\"retryLimit\":", i64::from(limit)),
+        None => out.extend_from_slice(b",\"retryLimit\":null"),
+    }
 }
 
 /// Encodes the JSON body of a pop response.
@@ -359,8 +384,8 @@ pub fn render(
     if let Some(first) = first.filter(|_| request.wants_details) {
         let is_unordered = first.span.claimed.lease_id.is_unordered();
         out.extend_from_slice(if is_unordered { b",\"ordered\":false" } else { b",\"ordered\":true" });
-        let lowest = delivered.iter().map(|part| part.span.queue.options.retry_limit).min();
-        json::integer_after(&mut out, b",\"retryLimit\":", lowest.map_or(0, i64::from));
+        let limits = delivered.iter().filter_map(|part| request.retry_limit(&part.span.queue.options, None));
+        render_retry_limit(&mut out, limits.min());
         if matches!(request.scope, Scope::Labels(_)) {
             json::integer_after(&mut out, b",\"priority\":", i64::from(first.span.queue.options.priority));
         }
@@ -400,10 +425,14 @@ fn render_tail(tail: &mut Vec<u8>, broker: &Broker, request: &PopRequest, part: 
     tail.extend_from_slice(b",\"leaseId\":\"");
     tail.extend_from_slice(lease.as_bytes());
     json::string_after(tail, b"\",\"consumerGroup\":", &request.group);
-    if matches!(request.scope, Scope::Labels(_)) {
+    let (by_label, options) = (matches!(request.scope, Scope::Labels(_)), &part.span.queue.options);
+    if by_label {
         json::string_after(tail, b",\"queue\":", &part.span.queue.name);
-        if request.wants_details {
-            json::integer_after(tail, b",\"retryLimit\":", i64::from(part.span.queue.options.retry_limit));
+    }
+    if request.wants_details {
+        let limit = request.retry_limit(options, Some(&claimed.name));
+        if by_label || limit != request.retry_limit(options, None) {
+            render_retry_limit(tail, limit);
         }
     }
     let attempt = if request.auto_ack { 1 } else { claimed.attempt };

@@ -146,7 +146,7 @@ impl AppendTx {
             "SELECT count(*), pg_current_xact_id()::text FROM queen.write_cursors(ARRAY ( \
                SELECT (SELECT ctid FROM queen.log_consumers WHERE partition_id = n.partition_id AND",
             newest!("group_id", "n.group_id"),
-            ") FROM unnest($1::bigint[], $2::int[]) AS n (partition_id, group_id)), $3, $4, $5, $6, $7, $8)",
+            ") FROM unnest($1::bigint[], $2::int[]) AS n (partition_id, group_id)), $3, $4, $5, $6, $7, $8, $9)",
         ))
         .bind(moves.iter().map(|m| m.partition.0).collect::<Vec<_>>())
         .bind(moves.iter().map(|m| m.group.0).collect::<Vec<_>>());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use uuid::Uuid;
 
+use super::retries::AskedLimit;
 use super::status::{AckDelay, AckStatus};
 pub use crate::broker::ready::Release;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, TransactionHash};
@@ -57,6 +58,7 @@ pub struct AckItem {
     pub reason: Option<Box<str>>,
     /// The redelivery delay that the client requested.
     pub delay: Option<AckDelay>,
+    pub limit: AskedLimit,
     /// Whether a nack on an unordered queue leaves the other messages of its partition leased (`keepLease`).
     pub keeps_lease: bool,
     /// Whether the consumer ran the message (`started`). A nack that says either also reports that the later messages

@@ -22,6 +22,7 @@ pub mod meter;
 pub mod plan;
 pub mod registry;
 pub mod resolve;
+pub mod retries;
 pub mod statements;
 pub mod status;
 mod tally;
@@ -56,6 +57,7 @@ use registry::LeaseRegistry;
 pub use registry::lease::{Fingerprint, LeaseGrant};
 use registry::threads::Arbiters;
 use registry::unordered::{AckedMessage, MessagesGrant};
+use resolve::exhausted::GivenUp;
 pub use resolve::outcome;
 use resolve::outcome::Change;
 use resolve::search::Search;
@@ -217,23 +219,24 @@ impl AckPipeline {
     }
 
     /// Moves the cursor past messages that have reached `maxDeliveries`, and stores their dead letters. If this fails,
-    /// the next pop finds the same messages and tries again.
-    pub async fn give_up(self, group_name: String, messages: Vec<(PartitionId, Exhausted)>) {
+    /// the next pop finds the same messages and tries again. With `keeps_order`, named partitions are paused instead.
+    pub async fn give_up(self, group_name: String, messages: Vec<(PartitionId, Exhausted)>, keeps_order: bool) {
         let inner = &self.inner;
         for chunk in messages.chunks(PER_CALLER_MAX) {
             let mut attempts = Vec::with_capacity(chunk.len());
             for &(partition, exhausted) in chunk {
                 let announce = move |change| inner.announce(partition, change);
-                attempts.push(inner.settler.give_up(partition, &group_name, exhausted, announce));
+                attempts.push(inner.settler.give_up(partition, &group_name, exhausted, keeps_order, announce));
             }
             let mut is_overloaded = false;
             for (given_up, (partition, _)) in future::join_all(attempts).await.into_iter().zip(chunk) {
                 match given_up {
                     Ok(None) => {}
-                    Ok(Some((queue, group))) => {
+                    Ok(Some(GivenUp::Filed(queue, group))) => {
                         inner.activity.dead_lettered(group, 1);
                         inner.activity.touched(queue);
                     }
+                    Ok(Some(GivenUp::Paused(queue))) => inner.activity.touched(queue),
                     Err(error) => {
                         tracing::warn!(%error, %partition, "could not give up a message that reached maxDeliveries; will retry");
                         is_overloaded |= error.is_connection();

@@ -137,6 +137,7 @@ mod tests {
             status: AckStatus::Completed,
             reason: None,
             delay: None,
+            limit: Default::default(),
             keeps_lease: false,
             has_started: None,
             is_probe: false,

@@ -244,12 +244,9 @@ impl ConfigureRequest {
         self.text("namespace", &defaults.namespace, &mut o.namespace)?;
         self.text("task", &defaults.task, &mut o.task)?;
         self.integer("leaseTime", defaults.lease_time, &mut o.lease_time)?;
-        if let Some(given) = self.settings.get("leaseTime") {
-            // Queen MQ's clients replace the options, and send the default unless their caller has chosen another value.
-            let is_default = given.is_null() || (self.mode == Mode::Replace && o.lease_time == defaults.lease_time);
-            o.declared_lease_time = (!is_default).then_some(o.lease_time);
-        }
+        self.declare("leaseTime", o.lease_time, defaults.lease_time, &mut o.declared_lease_time);
         self.integer("retryLimit", defaults.retry_limit, &mut o.retry_limit)?;
+        self.declare("retryLimit", o.retry_limit, defaults.retry_limit, &mut o.declared_retry_limit);
         self.integer("retryDelay", defaults.retry_delay, &mut o.retry_delay)?;
         self.backoff(defaults.retry_backoff, &mut o.retry_backoff)?;
         self.integer("retryDelayMax", defaults.retry_delay_max, &mut o.retry_delay_max)?;
@@ -296,6 +293,15 @@ impl ConfigureRequest {
         o.dedup_window_seconds = o.dedup_window_seconds.max(0);
         validate(&o)?;
         Ok(o)
+    }
+
+    /// Records in `slot` whether the caller has chosen `value`, if the request names the option.
+    fn declare(&self, name: &str, value: i32, default: i32, slot: &mut Option<i32>) {
+        if let Some(given) = self.settings.get(name) {
+            // Queen MQ's clients replace the options, and send the default unless their caller has chosen another value.
+            let is_default = given.is_null() || (self.mode == Mode::Replace && value == default);
+            *slot = (!is_default).then_some(value);
+        }
     }
 
     /// Stores the request's value for this option in `slot`. `null` selects the default, and an omitted option leaves

@@ -1,7 +1,7 @@
 //! Retries jobs immediately, or makes dead letters of them. Each short transaction changes a few jobs, and leaves out
 //! those that a consumer has finished or leased since they were read.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, Instant};
 
 use super::{Job, JobRange, JobRow, JobState, Jobs};
@@ -69,10 +69,11 @@ impl ActionReport {
 }
 
 /// Whether the next pop or receive may give up on a due job instead of delivering it. A pop can bring its own
-/// `maxDeliveries`, so any expired lease may be the last.
+/// `maxDeliveries`, so any expired lease may be the last. On an ordered queue, the last one may have paused the partition.
 fn may_be_exhausted(queue: &Queue, job: &JobRow) -> bool {
     let redriving = queue.profile.0.as_ref().filter(|profile| profile.dead_letter_queue.is_some());
-    job.lease_id.is_some() || redriving.is_some_and(|profile| job.attempts >= profile.receives_max)
+    let may_be_paused = queue.options.ordered && job.attempts > job.failures;
+    job.lease_id.is_some() || may_be_paused || redriving.is_some_and(|profile| job.attempts >= profile.receives_max)
 }
 
 impl Jobs {
@@ -96,7 +97,7 @@ impl Jobs {
             let mut rows = self.store.group_jobs(&range, limit + 1).await?;
             let next = rows.get(limit).map(|row| (row.partition_name.clone(), row.offset.0));
             rows.truncate(limit);
-            report.is_paused = report.is_paused || action == JobAction::Retry && self.is_any_paused(&rows).await?;
+            let positions: BTreeSet<_> = rows.iter().map(|job| (job.partition, job.group_name.clone())).collect();
             drop(permit);
             rows.sort_unstable_by_key(|row| (row.partition, row.offset));
             let mut rows = rows.into_iter();
@@ -106,6 +107,8 @@ impl Jobs {
                 }
                 self.apply_to_first(queue, &mut rows, action, takes_batches, &mut report).await?;
             }
+            // The retry itself ends a pause that crashes have caused.
+            report.is_paused = report.is_paused || action == JobAction::Retry && self.is_any_paused(&positions).await?;
             let Some(next) = next else { return Ok(ActionReport { is_complete: true, ..report }) };
             range.from = next;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::{Job, JobRow, JobState, Jobs};
+use super::{Job, JobState, Jobs};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::messages::ListedMessage;
@@ -25,10 +25,10 @@ impl Jobs {
         Ok(())
     }
 
-    /// Whether a pause holds back any of these jobs once it is due.
-    pub(super) async fn is_any_paused(&self, jobs: &[JobRow]) -> BrokerResult<bool> {
-        let positions: BTreeSet<_> = jobs.iter().map(|job| (job.partition, job.group_name.as_str())).collect();
-        let causes = self.store.wait_causes(&Vec::from_iter(positions)).await?;
+    /// Whether a pause holds back the jobs of any of these partitions and groups.
+    pub(super) async fn is_any_paused(&self, positions: &BTreeSet<(PartitionId, String)>) -> BrokerResult<bool> {
+        let asked: Vec<_> = positions.iter().map(|(partition, group)| (*partition, group.as_str())).collect();
+        let causes = self.store.wait_causes(&asked).await?;
         Ok(causes.iter().any(|cause| matches!(cause, Some(WaitCause::Pause | WaitCause::PartitionPause))))
     }
 

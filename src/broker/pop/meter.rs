@@ -15,8 +15,7 @@ use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::ids::GroupId;
 use crate::metrics as names;
-use crate::store::catalog::queues::QueueOptions;
-use crate::store::cursors::claims::general::{ClaimOutcome, Claimed, STUCK_DELIVERIES};
+use crate::store::cursors::claims::general::{ClaimOutcome, STUCK_DELIVERIES};
 
 /// A partition counts as stuck once its messages were delivered this many times, even if `retryLimit` is higher.
 const ALWAYS_STUCK_DELIVERIES: i32 = 25;
@@ -114,7 +113,7 @@ impl PopMeter {
                 _ => &mut again,
             };
             *total += part.hashes.len() as u64;
-            if is_stuck(&part.span.claimed, &part.span.queue.options) {
+            if is_stuck(part) {
                 self.delivered_stuck.increment(1);
             }
             if let Some(run) = part.runs.first() {
@@ -158,13 +157,16 @@ impl PopMeter {
 
 /// Whether the cursor has stayed in place for more deliveries than `retryLimit` explains, not counting postponements. The last
 /// deliveries that `maxDeliveries` allows are exempt, because the broker is about to move the cursor itself.
-fn is_stuck(claimed: &Claimed, options: &QueueOptions) -> bool {
+fn is_stuck(part: &Delivered) -> bool {
+    let (claimed, options) = (&part.span.claimed, &part.span.queue.options);
+    // Only a worker's own limit, or none, allows more failures than the queue's.
+    let allowed_by_worker = part.failures_at(part.span.deliver_from()).saturating_sub(options.retry_limit).max(0);
     // On an ordered queue, a message may also have been delivered once behind another that failed.
     let first_unexplained = options
         .retry_limit
         .saturating_add(2 + i32::from(options.ordered))
         .clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES);
-    claimed.attempt - claimed.excused_attempts >= first_unexplained
+    claimed.attempt - claimed.excused_attempts - allowed_by_worker >= first_unexplained
         && !(claimed.is_suspect && claimed.attempt <= options.max_deliveries)
 }
 

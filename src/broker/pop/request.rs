@@ -1,14 +1,15 @@
 //! The parameters of a pop request.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use crate::broker::ack::retries::AskedLimit;
 use crate::broker::autopilot::{Autopilot, Delegated};
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::catalog::queues::lease_seconds;
 use crate::broker::ready::ReadyGroup;
-use crate::ids::{QUEUE_MODE_GROUP, QueueName, TenantId};
+use crate::ids::{DEFAULT_PARTITION, QUEUE_MODE_GROUP, QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
 use crate::store::catalog::queues::QueueOptions;
 
@@ -88,6 +89,14 @@ pub struct WorkerRules {
     pub is_conflation_strict: bool,
     /// Whether the pop fails instead of creating a group that would repeat finished jobs.
     pub guards_start: bool,
+    /// How long the worker had been running (`workerAgeMs`), and when its pop arrived.
+    pub age: Option<(Duration, Instant)>,
+    /// Whether a failing job keeps its place in a named partition, unless a limit was set (`keepOrder`).
+    pub keeps_order: bool,
+    /// The worker's own `retryLimit`, which a pop only reports.
+    pub retry_limit: Option<AskedLimit>,
+    /// The worker's own `maxDeliveries` (`deliveryLimit`). 0 means no limit.
+    pub deliveries_max: Option<u16>,
     /// Whether an empty response says if the group has unfinished messages.
     pub reports_unfinished: bool,
     /// The approximate maximum size of the response (`maxBytes`), which a slow link must be able to carry.
@@ -108,17 +117,30 @@ impl PopRequest {
     }
 
     pub(super) fn guards_start(&self) -> bool {
-        self.worker.guards_start && self.group != QUEUE_MODE_GROUP
+        self.worker.guards_start && (self.worker.age.is_some() || self.group != QUEUE_MODE_GROUP)
     }
 
     pub(super) fn declines(&self, policy: Policy) -> bool {
         self.worker.is_conflation_strict && policy.conflict
     }
 
-    /// The limit that this pop applies in place of the queue's `maxDeliveries`, or 0. It never makes a queue drop a message.
-    pub(super) fn fallback_deliveries_max(&self, options: &QueueOptions) -> i32 {
-        let applies = options.max_deliveries == 0 && (options.dead_letter_queue || options.dlq_after_max_retries);
-        if applies { self.fallback_deliveries_max.into() } else { 0 }
+    /// The limit that this pop applies in place of the queue's `maxDeliveries`. The fallback never makes a queue drop a message.
+    pub(super) fn deliveries_max(&self, options: &QueueOptions) -> Option<i32> {
+        let falls_back = options.max_deliveries == 0 && (options.dead_letter_queue || options.dlq_after_max_retries);
+        let fallback = Some(self.fallback_deliveries_max).filter(|limit| falls_back && *limit > 0);
+        self.worker.deliveries_max.or(fallback).map(i32::from)
+    }
+
+    /// Whether a job that keeps losing its lease pauses its named partition, because nobody has set a limit on deliveries.
+    pub(super) fn pauses_after_crashes(&self, options: &QueueOptions) -> bool {
+        self.worker.keeps_order && self.worker.deliveries_max.is_none() && options.max_deliveries == 0
+    }
+
+    /// The retry limit for this consumer's failures in a partition, or without one in general. `None` means no limit.
+    pub fn retry_limit(&self, options: &QueueOptions, partition: Option<&str>) -> Option<i32> {
+        let is_named = partition.is_some_and(|name| name != DEFAULT_PARTITION);
+        let may_hold = is_named && options.ordered && !options.has_declared_retry_limit();
+        AskedLimit::of(self.worker.retry_limit, self.worker.keeps_order).resolve(options.retry_limit, may_hold)
     }
 }
 

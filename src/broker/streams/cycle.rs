@@ -7,7 +7,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::broker::ack::resolve::decision::Effect;
+use crate::broker::ack::resolve::decision::{Charge, Effect};
 use crate::ids::{Offset, PartitionId};
 use crate::store::cursors::acks::settlements::CursorRow;
 use crate::store::transaction::LastDelivery;
@@ -82,9 +82,10 @@ impl CycleAck {
                     (Effect::Advance { to: Offset(to) }, count.unsigned_abs())
                 }
             },
-            CycleAck::Nack => {
-                (Effect::Redeliver { to: row.committed, at: row.committed.next(), charged: false, delay: None }, 0)
-            }
+            CycleAck::Nack => (
+                Effect::Redeliver { to: row.committed, at: row.committed.next(), charge: Charge::Free, delay: None },
+                0,
+            ),
         }
     }
 }

@@ -11,6 +11,7 @@ use super::named::{Leased, NamedAck};
 use super::segments::Segment;
 use crate::broker::ack::outcome::{LetterSpace, letter_of};
 use crate::broker::ack::resolve::backoff::RetryDelays;
+use crate::broker::ack::retries::{Charge, NackOutcome, RetryPolicy};
 use crate::broker::ack::statements::requests::MessagesOf;
 use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
 use crate::broker::ack::status::{AckStatus, Signal};
@@ -237,15 +238,17 @@ fn signal_of(item: &AckItem) -> Option<Signal> {
 
 /// Returns what the item does to its message, and whether the message becomes a dead letter.
 fn decide(message: &LeasedMessage, item: &AckItem) -> (Action, bool) {
+    let Some(signal) = signal_of(item) else { return (Action::Finish, false) };
     let (delay_ms, factor, max_ms) = (message.retry_delay, message.retry_backoff, message.retry_delay_max);
     let delays = RetryDelays { delay_ms, factor, max_ms, is_ordered: false };
-    let wait = |failures_before| delays.wait(item.delay, failures_before, rand::random()).unwrap_or_default();
-    match signal_of(item) {
-        None => (Action::Finish, false),
-        Some(Signal::Dlq) => (Action::Finish, true),
-        Some(Signal::Failed) if message.failures >= message.retry_limit => (Action::Finish, message.dead_letters),
-        Some(Signal::Failed) => (Action::Postpone { wait: wait(Some(message.failures)), is_charged: true }, false),
-        Some(Signal::Retry) if item.has_started == Some(false) => (Action::HandBack { wait: wait(None) }, false),
-        Some(Signal::Retry) => (Action::Postpone { wait: wait(None), is_charged: false }, false),
+    let policy = RetryPolicy { retry_limit: message.retry_limit, may_hold: false, dead_letters: message.dead_letters };
+    let charge = match policy.decide(signal, item.limit, message.failures) {
+        NackOutcome::Retry(charge) => charge,
+        NackOutcome::GiveUp { is_filed } => return (Action::Finish, is_filed),
+    };
+    let wait = delays.wait(item.delay, charge, message.failures, rand::random()).unwrap_or_default();
+    match charge {
+        Charge::Free if item.has_started == Some(false) => (Action::HandBack { wait }, false),
+        _ => (Action::Postpone { wait, is_charged: charge.is_failure() }, false),
     }
 }

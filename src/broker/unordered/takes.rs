@@ -154,8 +154,8 @@ impl Batch for Taker {
         let mut later = Vec::new();
         for job in jobs.into_iter().filter(|job| !job.reply.is_closed()) {
             let round = by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.receiving)).or_default();
-            let limit = job.take.demand.fallback_deliveries_max;
-            if round.first().is_none_or(|first| first.take.demand.fallback_deliveries_max == limit) {
+            let limit = job.take.demand.deliveries_max;
+            if round.first().is_none_or(|first| first.take.demand.deliveries_max == limit) {
                 round.push(job);
             } else {
                 later.push(job);

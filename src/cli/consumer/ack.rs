@@ -26,7 +26,7 @@ pub struct Ack {
     #[arg(value_name = "RECEIPTS")]
     receipts: Vec<Receipt>,
     /// Result of processing the message. "failed" counts a failure and redelivers the message, or moves it to the
-    /// dead-letter queue once the queue's retryLimit is used up. "retry" redelivers it without counting a failure.
+    /// dead-letter queue once its retries are used up, as in regent consume. "retry" redelivers it without counting a failure.
     /// "dlq" moves it to the dead-letter queue immediately [default: completed]
     #[arg(long, short, value_parser = ["completed", "failed", "retry", "dlq"])]
     status: Option<String>,

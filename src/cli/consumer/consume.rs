@@ -19,6 +19,7 @@ use super::program::{Ended, Program};
 use super::retry_delays::RetryDelays;
 use super::supervisor::GRACE;
 use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
+use crate::broker::ack::retries::AskedLimit;
 use crate::broker::catalog::options::DELIVERIES_MAX;
 use crate::cli::client::{Backoff, Broker};
 use crate::cli::names;
@@ -34,6 +35,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const PRINT_BATCH: u64 = 200;
 /// The length of a lease if neither --lease nor the queue sets one.
 const LEASE_SECONDS: u64 = 60;
+/// The limit on deliveries if neither --max-deliveries nor the queue sets one.
+const DELIVERIES: u16 = 5;
+/// The largest fraction by which a delay of --retry-delays is shortened, so that retries do not stay in step.
+const JITTER_MAX: f64 = 0.2;
 
 #[derive(Debug, Args)]
 pub struct Consume {
@@ -56,13 +61,19 @@ pub struct Consume {
     #[arg(long, value_name = "TIME", requires = "exec", value_parser = duration)]
     timeout: Option<Duration>,
     /// How long a failed message waits before each retry, such as 1s,30s,5m, or 0 for no delay. The last value repeats.
-    /// A retryDelay of the queue takes precedence [default: 2s, and then five times as long each time]
+    /// On an ordered queue without a retry limit, it waits 1 to 10 minutes after three retries [default: the queue's
+    /// retryDelay, or 2s and then five times as long each time]
     #[arg(long, value_name = "TIMES", requires = "exec")]
     retry_delays: Option<RetryDelays>,
+    /// Make a failed message a dead letter after this many retries, or never with "unlimited" [default: a retryLimit that
+    /// was set on the queue, or unlimited in a named partition of an ordered queue, or 3]
+    #[arg(long, value_name = "N", requires = "exec", value_parser = |text: &str| AskedLimit::parse(text).ok_or(AskedLimit::EXPECTED))]
+    retry_limit: Option<AskedLimit>,
     /// Make a message a dead letter once its lease has expired this often, for example because it crashes this command.
-    /// 0 means never. It applies if the queue keeps dead letters, and has no maxDeliveries of its own
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(0..=i64::from(DELIVERIES_MAX)))]
-    max_deliveries: u16,
+    /// 0 means never [default: the queue's maxDeliveries, or 5, which in a named partition of an ordered queue pauses the
+    /// partition instead]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=i64::from(DELIVERIES_MAX)))]
+    max_deliveries: Option<u16>,
     /// Exit after this many deliveries, including failed ones
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
@@ -83,7 +94,7 @@ struct Session<'a> {
     broker: &'a Broker,
     program: Option<Program<'a>>,
     target: String,
-    retry_delays: RetryDelays,
+    started: Instant,
     is_json: bool,
     /// When this is cancelled, workers finish their current message and exit.
     stop: CancellationToken,
@@ -104,8 +115,12 @@ struct Session<'a> {
 
 impl Consume {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
-        let (path, limit) = (self.subscription.target()?, self.max_deliveries);
-        let target = format!("{path}&fallbackMaxDeliveries={limit}&preferLeaseTime={}", self.lease.is_none());
+        let (started, path) = (Instant::now(), self.subscription.target()?);
+        let own_limit = self.max_deliveries.map(|limit| format!("&deliveryLimit={limit}")).unwrap_or_default();
+        let (limit, prefers_lease_time) = (self.max_deliveries.unwrap_or(DELIVERIES), self.lease.is_none());
+        let target = format!(
+            "{path}&keepOrder=true{own_limit}&fallbackMaxDeliveries={limit}&preferLeaseTime={prefers_lease_time}"
+        );
         let queue = self.subscription.queue.as_deref().unwrap_or_default();
         let program = self.exec.as_deref().map(|command| Program::new(command, queue, self.text, self.timeout));
         if let Some(program) = &program {
@@ -123,7 +138,7 @@ impl Consume {
             broker,
             program,
             target,
-            retry_delays: self.retry_delays.clone().unwrap_or_default(),
+            started,
             is_json: out.is_json,
             stop: CancellationToken::new(),
             abort: CancellationToken::new(),
@@ -261,8 +276,9 @@ impl Session<'_> {
             self.stop.cancelled().await;
             sleep(STOP_TIMEOUT).await;
         };
+        let target = format!("{}&workerAgeMs={}", self.target, self.started.elapsed().as_millis());
         tokio::select! {
-            popped = receive(self.broker, &self.target, batch, wait, Some(self.lease_seconds(None))) => popped,
+            popped = receive(self.broker, &target, batch, wait, Some(self.lease_seconds(None))) => popped,
             () = given_up => Ok(Vec::new()),
         }
     }
@@ -300,19 +316,21 @@ impl Session<'_> {
         if self.stop.is_cancelled() {
             return Ok(Some(Outcome::not_started()));
         }
-        let Some(program) = &self.program else { return self.print(all).await.map(|()| Some(Outcome::completed())) };
         let id = first.id();
+        // After a late response, another consumer may have finished these messages and later ones.
         let Some(deadline) = lease.confirmed().await else {
-            note(&format!("Did not start the program for message {id}, because its lease has ended."));
+            let verb = if self.program.is_some() { "start the program for" } else { "print" };
+            note(&format!("Did not {verb} message {id}, because its lease has ended."));
             return Ok(Some(Outcome::not_started()));
         };
+        let Some(program) = &self.program else { return self.print(all).await.map(|()| Some(Outcome::completed())) };
         Ok(match program.run(first, deadline).await? {
             Ended::Succeeded => Some(Outcome::completed()),
             // At shutdown, systemd also signals the program. That is not the message's fault, so count no failure.
             Ended::Failed { by_signal: true, .. } if self.stop.is_cancelled() => Some(Outcome::released()),
             Ended::Failed { reason, .. } => {
                 note(&format!("Message {id} failed: {reason}"));
-                Some(Outcome::failed(reason, self.retry_delays.after(first.failures)))
+                Some(self.failure(reason, first.failures))
             }
             Ended::Cancelled if self.abort.is_cancelled() => {
                 note(&format!("Terminated the program for message {id}, because of a second signal."));
@@ -326,6 +344,20 @@ impl Session<'_> {
                 None
             }
         })
+    }
+
+    fn failure(&self, reason: String, earlier_failures: usize) -> Outcome {
+        let Consume { retry_delays, retry_limit, .. } = self.options;
+        let delay = retry_delays.clone().unwrap_or_default().after(earlier_failures);
+        let jittered = |delay: Duration| delay.mul_f64(1.0 - JITTER_MAX * rand::random::<f64>());
+        Outcome {
+            error: Some(reason),
+            delay: delay.filter(|_| retry_delays.is_some()).map(jittered),
+            fallback_delay: delay,
+            retry_limit: *retry_limit,
+            has_started: Some(true),
+            ..Outcome::new("failed")
+        }
     }
 
     /// Prints on another thread, so that the lease is extended while a slow reader blocks standard output.

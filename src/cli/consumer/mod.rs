@@ -22,6 +22,7 @@ use super::client::{Broker, escaped, query, with_raw};
 use super::names;
 use super::output::{CliResult, Failure, json_line, message_line, shell_word};
 use super::values::{Position, instant, milliseconds, timestamp};
+use crate::broker::ack::retries::AskedLimit;
 use receipt::Receipt;
 
 /// The shortest time between two pops that return nothing.
@@ -49,8 +50,8 @@ struct Subscription {
     #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     partition: Option<String>,
     /// Where a new consumer group begins: "start", "end", an age such as 15m, or a time such as "2030-01-31 14:00". An
-    /// existing group continues from its position [default: start]
-    #[arg(long, value_name = "POSITION", requires = "group", allow_hyphen_values = true)]
+    /// existing group continues from its position. A new group needs this option if it would repeat finished messages [default: start]
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     from: Option<String>,
     /// Receive only the newest message of each partition, and skip the older ones. The group's first pop fixes this choice
     #[arg(long, requires = "group")]
@@ -68,6 +69,9 @@ impl Subscription {
                 None => ("new", Some(timestamp(instant(text)?))),
             },
         };
+        if mode == "new" && self.group.is_none() {
+            return Err(Failure::Usage("Without --group, --from can only be start.".to_owned()));
+        }
         let partition = self.partition.as_deref().map(|name| format!("/partition/{}", escaped(name)));
         let parameters = query(&[
             ("namespace", self.namespace.as_deref()),
@@ -124,9 +128,7 @@ struct Message {
     created_at: String,
     delivery_attempt: u64,
     /// Like `delivery_attempt`, without the deliveries in which the message is known not to have started.
-    attempt: Option<u64>,
-    /// How many failures count towards the queue's `retryLimit`.
-    #[serde(default)]
+    attempt: u64,
     failures: usize,
     headers: Option<Value>,
     /// Only a message that has waited for earlier ones has this count.
@@ -205,7 +207,6 @@ async fn receive(
     let popped: Option<Popped> = broker.call(Method::GET, &path, None).await?;
     let Some(popped) = popped else { return Ok(Vec::new()) };
     if popped.conflation_conflict {
-        // An older broker leases the messages despite the conflict. They return when the lease expires.
         let why = if popped.conflation {
             "The consumer group skips all but the newest message of each partition. Pass --newest-only to keep skipping, \
              or use a new --group to receive every message."
@@ -226,6 +227,7 @@ struct Outcome {
     delay: Option<Duration>,
     /// The delay of a failed message if its queue has no `retryDelay`.
     fallback_delay: Option<Duration>,
+    retry_limit: Option<AskedLimit>,
     /// Whether the work on the messages had started, if that is known.
     has_started: Option<bool>,
     keeps_lease: bool,
@@ -234,15 +236,19 @@ struct Outcome {
 impl Outcome {
     fn new(status: &str) -> Outcome {
         let status = status.to_owned();
-        Outcome { status, error: None, delay: None, fallback_delay: None, has_started: None, keeps_lease: false }
+        Outcome {
+            status,
+            error: None,
+            delay: None,
+            fallback_delay: None,
+            retry_limit: None,
+            has_started: None,
+            keeps_lease: false,
+        }
     }
 
     fn completed() -> Outcome {
         Outcome::new("completed")
-    }
-
-    fn failed(reason: String, fallback_delay: Option<Duration>) -> Outcome {
-        Outcome { error: Some(reason), fallback_delay, has_started: Some(true), ..Outcome::new("failed") }
     }
 
     /// Releases the messages for redelivery without counting a failure.
@@ -266,6 +272,14 @@ impl Outcome {
             }
             if let Some(delay) = self.fallback_delay {
                 item["fallbackDelayMs"] = milliseconds(delay).into();
+            }
+            if self.status == "failed" {
+                item["keepOrder"] = true.into();
+            }
+            match self.retry_limit {
+                Some(AskedLimit::Retries(retries)) => item["retryLimit"] = retries.into(),
+                Some(_) => item["retryLimit"] = "unlimited".into(),
+                None => {}
             }
             if let Some(has_started) = self.has_started {
                 item["started"] = has_started.into();

@@ -96,7 +96,7 @@ impl<'a> Program<'a> {
             ("REGENT_MESSAGE_PARTITION", &message.partition),
             ("REGENT_MESSAGE_ID", message.id()),
             ("REGENT_MESSAGE_TIME", &message.created_at),
-            ("REGENT_MESSAGE_ATTEMPT", &message.attempt.unwrap_or(message.delivery_attempt).to_string()),
+            ("REGENT_MESSAGE_ATTEMPT", &message.attempt.to_string()),
             ("REGENT_MESSAGE_HEADERS", &headers),
             ("REGENT_MESSAGE_DEAD_LETTERS_BEFORE", &message.dead_letters_before.unwrap_or(0).to_string()),
         ])

@@ -15,7 +15,7 @@ pub struct RetryDelays(Vec<Duration>);
 impl RetryDelays {
     /// The delay for a message that has just failed, and had failed `earlier_failures` times before.
     pub fn after(&self, earlier_failures: usize) -> Option<Duration> {
-        self.0.get(earlier_failures).or(self.0.last()).copied().filter(|delay| !delay.is_zero())
+        self.0.get(earlier_failures).or(self.0.last()).copied()
     }
 }
 

@@ -13,6 +13,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 use serde_json::value::RawValue;
 
 use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
+use crate::broker::ack::retries::AskedLimit;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::problems::unknown_statuses::Tally;
 use crate::http::json;
@@ -69,6 +70,7 @@ impl<'a> AckRequest<'a> {
             status,
             reason: fields.error.filter(|text| !text.is_empty()).map(|text| text.into_owned().into_boxed_str()),
             delay: AckDelay::of(fields.delay_ms, fields.fallback_delay_ms),
+            limit: AskedLimit::of(fields.retry_limit, fields.keeps_order),
             has_started: fields.has_started,
             is_probe: fields.is_probe,
             keeps_lease: fields.keeps_lease,
@@ -105,6 +107,8 @@ struct Fields<'a> {
     error: Option<Cow<'a, str>>,
     delay_ms: Option<u32>,
     fallback_delay_ms: Option<u32>,
+    retry_limit: Option<AskedLimit>,
+    keeps_order: bool,
     has_started: Option<bool>,
     is_probe: bool,
     keeps_lease: bool,
@@ -122,6 +126,8 @@ impl<'a> Fields<'a> {
             "error" => self.error = value(map, Reason, "error", at)?,
             "delayMs" => self.delay_ms = value(map, Delay, "delayMs", at)?,
             "fallbackDelayMs" => self.fallback_delay_ms = value(map, Delay, "fallbackDelayMs", at)?,
+            "retryLimit" => self.retry_limit = value(map, Limit, "retryLimit", at)?,
+            "keepOrder" => self.keeps_order = value(map, Flag, "keepOrder", at)? == Some(true),
             "probe" => self.is_probe = value(map, Flag, "probe", at)? == Some(true),
             "started" => self.has_started = value(map, Flag, "started", at)?,
             "keepLease" => self.keeps_lease = value(map, Flag, "keepLease", at)? == Some(true),
@@ -212,8 +218,8 @@ impl<'a> Visitor<'a> for Batch {
                     map.next_value_seed(Any(Items(&mut request)))?;
                     found = true;
                 }
-                // Ignoring one of these would complete the messages, or retry them early.
-                key @ ("status" | "delayMs") => {
+                // Ignoring one of these would complete the messages, or retry them or give them up early.
+                key @ ("status" | "delayMs" | "retryLimit" | "keepOrder") => {
                     return Err(A::Error::custom(Place::Body.refuse(key, Some("it in each acknowledgment"))));
                 }
                 key => skip(key, &mut map)?,
@@ -337,6 +343,25 @@ impl<'a> DeserializeSeed<'a> for Delay {
 
     fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<Self::Value, D::Error> {
         delay(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
+    }
+}
+
+/// Reads a retry limit, or `None` for `null`. The caller must prefix an error with the name of the field.
+pub fn retry_limit(raw: &RawValue) -> Result<Option<AskedLimit>, &'static str> {
+    match raw.get() {
+        "null" => Ok(None),
+        "\"unlimited\"" => Ok(Some(AskedLimit::Unlimited)),
+        number => AskedLimit::parse(number).map(Some).ok_or(AskedLimit::EXPECTED),
+    }
+}
+
+struct Limit;
+
+impl<'a> DeserializeSeed<'a> for Limit {
+    type Value = Option<AskedLimit>;
+
+    fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<Self::Value, D::Error> {
+        retry_limit(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
     }
 }
 

@@ -63,6 +63,22 @@ pub(super) const POP_OPTIONS: &[Parameter] = &[
         "The `maxDeliveries` to apply if the queue sets none and keeps dead letters; default 0, which means no limit",
     ),
     Parameter::new(
+        "deliveryLimit",
+        Kind::Integer,
+        "The consumer's own `maxDeliveries`, which replaces the queue's; 0 means no limit",
+    ),
+    Parameter::new(
+        "keepOrder",
+        Kind::Boolean,
+        "In a named partition of an ordered queue, `fallbackMaxDeliveries` pauses the partition, and `details` reports the \
+         retry limit of nacks with `keepOrder`; default false",
+    ),
+    Parameter::new(
+        "retryLimit",
+        Kind::Text,
+        "The `retryLimit` that the consumer's nacks will have, a number or `unlimited`. `details` reports it",
+    ),
+    Parameter::new(
         "lowPriorityBatch",
         Kind::Integer,
         "Maximum number of messages if a pop by label serves a lower priority while a higher one waits; with 0 it never does",
@@ -80,7 +96,13 @@ pub(super) const POP_OPTIONS: &[Parameter] = &[
     Parameter::new(
         "guardStart",
         Kind::Boolean,
-        "Return 409 instead of creating a group on an unordered queue whose default group has finished messages; default false",
+        "Return 409 instead of creating a group that would repeat the messages that another has finished; default false",
+    ),
+    Parameter::new(
+        "workerAgeMs",
+        Kind::Integer,
+        "With `guardStart`: every group that was registered longer ago counts. Otherwise only the default group of an \
+         unordered queue does",
     ),
     Parameter::new(
         "reportUnfinished",

@@ -84,8 +84,8 @@ const MESSAGE: Schema = component(
         optional("queue", TEXT, "In a pop by namespace or task: the queue of the message"),
         optional(
             "retryLimit",
-            INTEGER,
-            "With `details`, in a pop by namespace or task: the `retryLimit` of that queue",
+            nullable(&INTEGER),
+            "With `details`, in a pop by namespace or task, or if it differs from the response's: this message's retry limit",
         ),
         required("deliveryAttempt", INTEGER, "Number of this delivery attempt, starting at 1"),
         optional(
@@ -140,8 +140,8 @@ const MESSAGE_BATCH: Schema = component(
         optional("ordered", BOOLEAN, "With `details`: whether the messages of a partition must be processed in order"),
         optional(
             "retryLimit",
-            INTEGER,
-            "With `details`: the queue's `retryLimit`, or the lowest one of several queues",
+            nullable(&INTEGER),
+            "With `details`: the pop's `retryLimit`, or else the lowest one of its queues. Null means no limit",
         ),
         optional("priority", INTEGER, "With `details`, in a pop by namespace or task: the priority of the messages"),
         optional(
@@ -221,6 +221,17 @@ const ACK: Schema = component(
             "fallbackDelayMs",
             between(0, 2_592_000_000),
             "With `failed`: the retry delay to use if the queue has no `retryDelay`. The broker adds jitter and limits it",
+        ),
+        optional(
+            "retryLimit",
+            Schema::Plain(r#"{"type": ["integer", "string", "null"], "examples": [5, "unlimited"]}"#),
+            "With `failed`: a number or `unlimited`, which replaces the queue's `retryLimit`",
+        ),
+        optional(
+            "keepOrder",
+            BOOLEAN,
+            "With `failed`: a message in a named partition of an ordered queue is retried without limit, unless a `retryLimit` \
+             was set",
         ),
         optional(
             "started",

@@ -89,6 +89,7 @@ fn bundle_ack(request: &Request<'_>, ack: &Ack<'_>) -> BundleAck {
         status: AckStatus::Completed,
         reason: None,
         delay: None,
+        limit: Default::default(),
         keeps_lease: false,
         has_started: None,
         is_probe: false,

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::schemas;
 use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::ack::retries::AskedLimit;
 use crate::broker::ack::status::AckDelay;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::messages::headers::Headers;
@@ -19,7 +20,7 @@ use crate::broker::push::PushItem;
 use crate::broker::timers::Operation;
 use crate::broker::transaction::{Bundle, BundleAck, StateOperations};
 use crate::config::{StateConfig, TimersConfig};
-use crate::http::ack::decode::{delay, flag, offset};
+use crate::http::ack::decode::{delay, flag, offset, retry_limit};
 use crate::http::error::ApiError;
 use crate::http::fields::{Field, LAST_WINS, fields};
 use crate::http::json;
@@ -185,6 +186,8 @@ impl<'a> Request<'a> {
             |field: Field<'a>, key: &str| field.0.map_or(Ok(None), delay).map_err(|why| format!("{at}.{key} {why}"));
         let boolean =
             |field: Field<'a>, key: &str| field.0.map_or(Ok(None), flag).map_err(|why| format!("{at}.{key} {why}"));
+        let limit =
+            fields.retry_limit.0.map_or(Ok(None), retry_limit).map_err(|why| format!("{at}.retryLimit {why}"))?;
         let item = AckItem {
             target: AckTarget::parse(&text((fields.partition_id, "partitionId"))?),
             lease: PresentedLease::parse(&text((fields.lease_id, "leaseId"))?),
@@ -193,6 +196,7 @@ impl<'a> Request<'a> {
             status: fields.status(at, &mut self.unknown)?,
             reason: fields.reason(at)?,
             delay: AckDelay::of(ms(fields.delay_ms, "delayMs")?, ms(fields.fallback_delay_ms, "fallbackDelayMs")?),
+            limit: AskedLimit::of(limit, boolean(fields.keep_order, "keepOrder")? == Some(true)),
             keeps_lease: boolean(fields.keep_lease, "keepLease")? == Some(true),
             has_started: boolean(fields.started, "started")?,
             is_probe: false,
@@ -293,6 +297,7 @@ fields! {
     partition_id: "partitionId", consumer_group: "consumerGroup", lease_id: "leaseId", keep_lease: "keepLease",
     status: "status", error: "error", delay_ms: "delayMs", deliver_at: "deliverAt",
     fallback_delay_ms: "fallbackDelayMs", started: "started", offset: "offset",
+    retry_limit: "retryLimit", keep_order: "keepOrder",
 }
 
 impl<'a> Fields<'a> {

@@ -54,10 +54,11 @@ const TARGET: &str = concat!(
 /// because a write could abort an application's open ack.
 ///
 /// An earlier pause can date from a clock that was ahead. The new one then counts from that time too, so that it keeps its
-/// length when both are repaired (`store/clock/repair.rs`).
+/// length when both are repaired (`store/clock/repair.rs`). A pause without an end replaces one that crashes have caused, so a retry
+/// does not end it.
 const SWITCH: &str = concat!(
     "UPDATE queen.log_consumers c SET (paused_until, pause_set_at) = ( \
-       SELECT greatest(c.paused_until, ends_at), CASE WHEN c.paused_until >= ends_at THEN c.pause_set_at ELSE set_at END \
+       SELECT greatest(c.paused_until, ends_at), CASE WHEN c.paused_until >= ends_at AND $4 IS NOT NULL THEN c.pause_set_at ELSE set_at END \
        FROM greatest(clock_timestamp(), CASE WHEN isfinite(c.paused_until) THEN c.pause_set_at END) set_at, \
          coalesce(set_at + make_interval(secs => $4), 'infinity') ends_at WHERE $3) \
      WHERE c.partition_id = $1 AND c.group_id = $2 AND ($3 OR c.paused_until IS NOT NULL) \

@@ -142,7 +142,8 @@ const SEEK: &str = concat!(
          next_due = CASE WHEN t.keeps_deliveries THEN c.next_due END, \
          running = CASE WHEN t.keeps_deliveries THEN (SELECT array_agg(slot) FROM unnest(c.running) slot WHERE slot <= t.committed) END, \
          batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, worker_id = NULL, \
-         lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, last_error = NULL \
+         lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, last_error = NULL, \
+         paused_until = CASE WHEN NOT queen.has_crash_pause(c) THEN c.paused_until END \
        FROM targets t WHERE NOT t.is_missing AND c.partition_id = ANY (ARRAY[t.id]) AND c.group_id = t.group_id \
          AND ($6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
            (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) \

@@ -51,6 +51,8 @@ pub struct QueueOptions {
     pub declared_lease_time: Option<i32>,
     /// How often a message is redelivered after a `failed` ack. One more failure dead-letters it.
     pub retry_limit: i32,
+    /// The retry limit that a user has last set. See [`is_retry_limit_set`].
+    pub declared_retry_limit: Option<i32>,
     /// Milliseconds before a failed message is redelivered. Zero or less means immediately.
     pub retry_delay: i32,
     /// The factor by which the retry delay grows after each failure. 1 keeps it constant.
@@ -107,7 +109,18 @@ pub struct QueueOptions {
     pub max_size: i32,
 }
 
+const RETRY_LIMIT_DEFAULT: i32 = 3;
+
+/// Whether a user has chosen a queue's retry limit. Earlier releases do not record that, so any value but the default counts.
+pub fn is_retry_limit_set(limit: i32, declared: Option<i32>) -> bool {
+    limit != RETRY_LIMIT_DEFAULT || declared == Some(limit)
+}
+
 impl QueueOptions {
+    pub fn has_declared_retry_limit(&self) -> bool {
+        is_retry_limit_set(self.retry_limit, self.declared_retry_limit)
+    }
+
     /// Whether a user has chosen `lease_time`. That ends when an SQS request or an older broker changes it.
     pub fn has_declared_lease(&self) -> bool {
         self.lease_time > 0 && self.declared_lease_time == Some(self.lease_time)
@@ -144,7 +157,8 @@ impl Default for QueueOptions {
             task: String::new(),
             lease_time: 300,
             declared_lease_time: None,
-            retry_limit: 3,
+            retry_limit: RETRY_LIMIT_DEFAULT,
+            declared_retry_limit: None,
             retry_delay: 0,
             retry_backoff: Backoff(1.0),
             retry_delay_max: 0,
@@ -233,7 +247,7 @@ macro_rules! select_queues {
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
             "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, profile, ",
             "dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, ",
-            "max_concurrency_per_partition, max_rate_per_partition, declared_lease_time, ",
+            "max_concurrency_per_partition, max_rate_per_partition, declared_lease_time, declared_retry_limit, ",
             "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
         )
@@ -365,12 +379,12 @@ async fn write_options(
            priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries, \
            ordered, was_unordered, max_concurrency, max_messages_per_second, \
            dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, \
-           max_concurrency_per_partition, max_rate_per_partition, declared_lease_time) \
+           max_concurrency_per_partition, max_rate_per_partition, declared_lease_time, declared_retry_limit) \
          OVERRIDING SYSTEM VALUE \
          VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
                           nextval('queen.queues_id_seq')), \
            $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
-           $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30, $31, $32, $33, $34, $35, $36) \
+           $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30, $31, $32, $33, $34, $35, $36, $37) \
          ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
            dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
            retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
@@ -386,7 +400,7 @@ async fn write_options(
            ordered = $28, was_unordered = queues.was_unordered OR NOT $28, max_concurrency = $29, max_messages_per_second = $30, \
            dead_letter_retention_seconds = $31, group_expiry_seconds = $32, max_stored_bytes = $33, \
            max_concurrency_per_partition = $34, max_rate_per_partition = $35, declared_lease_time = $36, \
-           max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
+           declared_retry_limit = $37, max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
          RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered, profile",
     )
     .bind(queue.name)
@@ -425,6 +439,7 @@ async fn write_options(
     .bind(o.max_concurrency_per_partition)
     .bind(o.max_rate_per_partition.0)
     .bind(o.declared_lease_time)
+    .bind(o.declared_retry_limit)
     .fetch_optional(tx)
     .timed("configure")
     .await

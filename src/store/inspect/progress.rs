@@ -1,5 +1,8 @@
 //! Reads whether a consumer group has finished or unfinished messages. Each statement reads a bounded part of a queue.
 
+use std::time::Duration;
+
+use super::groups::TEST_GROUP;
 use crate::ids::{GroupId, PartitionId, QUEUE_MODE_GROUP, QueueId, TenantId};
 use crate::store::catalog::labels::Labels;
 use crate::store::catalog::positions::position_of;
@@ -77,13 +80,18 @@ const HAS_UNFINISHED: &str = concat!(
     ")"
 );
 
-/// A queue with more partitions than the sample counts as soon as the default group has popped from it.
+/// In a queue with more partitions than the sample, a group counts as soon as it has popped. Only a queue's 100 oldest
+/// groups are read.
 const WOULD_REPEAT: &str = concat!(
-    "SELECT q.name FROM unnest($1::int[]) AS u (id), \
-       LATERAL (SELECT name, ordered FROM queen.queues WHERE id = u.id OFFSET 0) q, \
-       LATERAL (SELECT id FROM queen.consumer_groups WHERE NOT q.ordered AND queue_id = u.id AND name = $3 \
-         AND (SELECT mode FROM queen.consumer_groups WHERE queue_id = u.id AND name = $2) IS NULL OFFSET 0) r, \
-       LATERAL (SELECT count(*) > $4 OR bool_or(p.last_offset >= p.log_start AND greatest(c.net_position, c.committed) >= p.log_start) AS has_finished \
+    "SELECT q.name, r.name FROM unnest($1::int[]) AS u (id), \
+       LATERAL (SELECT name, ordered FROM queen.queues WHERE id = u.id \
+         AND (SELECT mode FROM queen.consumer_groups WHERE queue_id = u.id AND name = $2) IS NULL OFFSET 0) q, \
+       LATERAL (SELECT * FROM (SELECT id, name, coalesce(registered_at, created_at) AS began_at FROM queen.consumer_groups \
+           WHERE queue_id + 0 = u.id AND mode IS NOT NULL AND name <> $6 OFFSET 0) known \
+         WHERE coalesce(date_part('epoch', statement_timestamp() - began_at) > $5, NOT q.ordered AND name = $3) \
+         ORDER BY began_at LIMIT 100) r, \
+       LATERAL (SELECT count(*) > $4 OR bool_or(p.last_offset >= p.log_start AND greatest(c.net_position, c.committed) >= p.log_start \
+           AND c.total_consumed IS DISTINCT FROM 0) AS has_finished \
          FROM (SELECT * FROM queen.log_partitions WHERE queue_id = u.id ORDER BY name LIMIT $4 + 1) p LEFT JOIN LATERAL ",
     position_of!("r.id"),
     " c ON true WHERE r.id IS NOT NULL) s WHERE s.has_finished LIMIT 1"
@@ -137,9 +145,16 @@ impl Store {
         sqlx::query_scalar(HAS_UNFINISHED).bind(group.0).bind(partitions).fetch_one(&self.pool).timed(DURING).await
     }
 
-    /// Finds an unordered queue on which `group` is new, and which still holds messages that the default group has finished.
-    pub async fn queue_with_finished_jobs(&self, queues: &[QueueId], group: &str) -> StoreResult<Option<String>> {
-        let query = sqlx::query_scalar(WOULD_REPEAT).bind(ids(queues)).bind(group).bind(QUEUE_MODE_GROUP).bind(SAMPLE);
+    /// Finds a queue on which `group` is new, and another group that has finished messages which the queue still holds. That
+    /// group must be older than `age`. Without an age, it must be the default group of an unordered queue.
+    pub async fn queue_with_finished_jobs(
+        &self,
+        queues: &[QueueId],
+        group: &str,
+        age: Option<Duration>,
+    ) -> StoreResult<Option<(String, String)>> {
+        let query = sqlx::query_as(WOULD_REPEAT).bind(ids(queues)).bind(group).bind(QUEUE_MODE_GROUP).bind(SAMPLE);
+        let query = query.bind(age.map(|age| age.as_secs_f64())).bind(TEST_GROUP);
         query.fetch_optional(&self.pool).timed(DURING).await
     }
 }

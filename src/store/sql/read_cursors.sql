@@ -7,7 +7,8 @@ SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS h
     THEN queen.hidden_offsets(p.id, g.id, c.committed + 1, c.batch_end) END AS hidden,
   c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
   coalesce(c.lease_expires_at > statement_timestamp(), false) AS live, c.batch_retry_count, p.log_start, p.txns_start,
-  p.last_offset, q.retry_limit, q.retry_delay, q.retry_backoff, q.retry_delay_max,
+  p.last_offset, p.name <> 'Default' AS is_named, q.retry_limit, q.declared_retry_limit,
+  q.retry_delay, q.retry_backoff, q.retry_delay_max,
   greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to,
   q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation,
        NOT q.ordered OR c.handed_out IS NOT NULL AS is_unordered, low.lo, span.hi, pages.bases, pages.hashes

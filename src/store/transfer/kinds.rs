@@ -109,6 +109,12 @@ pub(super) const INITIAL_OFFSET: Field = ("initialOffset", "nullif(t.initial_off
 /// This is null unless a user has set the queue's lease time.
 pub(super) const DECLARED_LEASE: Field =
     ("leaseTimeDeclared", "nullif(t.declared_lease_time = t.lease_time, false)", "bool");
+/// This is null unless a user has set the queue's retry limit to its default. Any other value counts as set anyway.
+pub(super) const DECLARED_RETRIES: Field =
+    ("retryLimitDeclared", "nullif(t.declared_retry_limit = 3 AND t.retry_limit = 3, false)", "bool");
+/// These are null unless the cursor has a held job.
+pub(super) const HELD_JOB: [Field; 2] =
+    [("heldOffset", "t.held_offset", "bigint"), ("pausedByCrashes", "nullif(t.has_crash_pause, false)", "bool")];
 /// These fields of a replay never change, and are null if release 0.6.0 or older has stored it.
 pub(super) const LINEAGE: [Field; 3] = [
     ("failedGroup", "t.failed_group", "text"),
@@ -191,6 +197,7 @@ pub static QUEUE: Kind = Kind {
         PARTITION_LIMITS[1],
         INITIAL_OFFSET,
         DECLARED_LEASE,
+        DECLARED_RETRIES,
     ],
     // Files from earlier releases lack these fields.
     columns: &[
@@ -205,6 +212,7 @@ pub static QUEUE: Kind = Kind {
         ("max_rate_per_partition", "coalesce(r.\"maxRatePerPartition\", 0)"),
         ("initial_offset", "coalesce(r.\"initialOffset\", 0)"),
         ("declared_lease_time", "CASE WHEN r.\"leaseTimeDeclared\" THEN r.\"leaseTime\" END"),
+        ("declared_retry_limit", "CASE WHEN r.\"retryLimitDeclared\" THEN r.\"retryLimit\" END"),
         ("paused_groups", "ARRAY (SELECT name FROM unnest(r.\"pausedGroups\") AS name WHERE name IS NOT NULL)"),
     ],
     keys: 1,

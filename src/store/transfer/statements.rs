@@ -6,8 +6,8 @@
 
 use super::digests::{BUCKETS, Filter};
 use super::kinds::{
-    CURSOR, DEAD_LETTER, DECLARED_LEASE, DELIVERY, ERROR_OFFSET, Field, INITIAL_OFFSET, Kind, LINEAGE, PARTITION,
-    PARTITION_LIMITS, PAUSE_SET_AT, PAUSED_UNTIL, Parent, QUEUE, STREAM_STATE, TIME,
+    CURSOR, DEAD_LETTER, DECLARED_LEASE, DECLARED_RETRIES, DELIVERY, ERROR_OFFSET, Field, HELD_JOB, INITIAL_OFFSET,
+    Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT, PAUSED_UNTIL, Parent, QUEUE, STREAM_STATE, TIME,
 };
 use crate::store::optional_name;
 
@@ -131,9 +131,11 @@ impl Kind {
         // limits per partition therefore count only where they are set.
         rest.retain(|field| ![ERROR_OFFSET, PAUSED_UNTIL].contains(field) && !PARTITION_LIMITS.contains(field));
         // A replay's lineage and a partition's initial offset never change, and the start of a pause changes only with its end.
-        // A queue's initial offset and declared lease time count where they are set.
+        // A queue's initial offset and declared options count where they are set. A job becomes held with its retries or its pause.
         rest.retain(|field| {
-            !LINEAGE.contains(field) && ![INITIAL_OFFSET, PAUSE_SET_AT, DECLARED_LEASE].contains(field)
+            !LINEAGE.contains(field)
+                && ![INITIAL_OFFSET, PAUSE_SET_AT, DECLARED_LEASE, DECLARED_RETRIES].contains(field)
+                && !HELD_JOB.contains(field)
         });
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
         let optional = match self {
@@ -145,9 +147,10 @@ impl Kind {
                 let limits = joined(PARTITION_LIMITS.iter().map(|(_, value, _)| (*value).to_owned()));
                 format!(
                     " # CASE WHEN num_nonnulls({limits}) > 0 THEN {} ELSE 0 END # t.initial_offset \
-                     # (({} IS TRUE)::int::bigint << 62)",
+                     # (({} IS TRUE)::int::bigint << 62) # (({} IS TRUE)::int::bigint << 61)",
                     hash(&PARTITION_LIMITS),
-                    DECLARED_LEASE.1
+                    DECLARED_LEASE.1,
+                    DECLARED_RETRIES.1
                 )
             }
             _ => String::new(),

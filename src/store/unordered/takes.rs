@@ -52,12 +52,13 @@ pub struct Demand {
     pub shares: i64,
     /// Whether the pop has no messages yet, and so can take one that must be delivered alone.
     pub is_empty: bool,
-    /// Applies if the queue has no `maxDeliveries`. It is the same for all demands on a cursor.
-    pub fallback_deliveries_max: i32,
+    /// Replaces the queue's `maxDeliveries`. It is the same for all demands on a cursor.
+    pub deliveries_max: Option<i32>,
 }
 
-fn fallback_of(demands: &[Demand]) -> i32 {
-    demands.first().map_or(0, |demand| demand.fallback_deliveries_max)
+/// The last parameter of `queen.take_messages`.
+fn deliveries_max_of(demands: &[Demand]) -> i32 {
+    demands.first().and_then(|demand| demand.deliveries_max).map_or(0, |limit| if limit > 0 { limit } else { -1 })
 }
 
 /// The rules that the receives of one statement share.
@@ -187,7 +188,7 @@ impl Store {
             .bind(column(|demand| demand.partitions))
             .bind(column(|demand| demand.shares))
             .bind(demands.iter().map(|demand| demand.is_empty).collect::<Vec<_>>())
-            .bind(fallback_of(demands));
+            .bind(deliveries_max_of(demands));
         if !untried.is_empty() {
             query = query.bind(untried);
         }
@@ -220,7 +221,7 @@ impl Store {
             .bind(column(|demand| demand.partitions))
             .bind(column(|demand| demand.shares))
             .bind(demands().map(|demand| demand.is_empty).collect::<Vec<_>>())
-            .bind(takes.iter().map(|take| fallback_of(take.demands)).collect::<Vec<_>>())
+            .bind(takes.iter().map(|take| deliveries_max_of(take.demands)).collect::<Vec<_>>())
             .bind_prefetch(prefetch)
             .try_map(|row: PgRow| Ok((row.try_get(0)?, ResultRow::decode_at(&row, 1)?)))
             .fetch_all(&self.claims)

@@ -10,6 +10,7 @@ pub mod history;
 mod later_failures;
 mod leases;
 mod max_deliveries;
+mod nack_rules;
 mod patterns;
 mod repeated;
 mod requests;

@@ -129,7 +129,7 @@ async fn a_consumer_survives_a_restart_and_finishes_its_message_before_it_stops(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throttled_requests_are_repeated_and_a_lost_lease_terminates_the_program() {
     const POPPED: &str = r#"{"messages": [{"transactionId": "m", "partitionId": "p", "leaseId": "l", "consumerGroup": "g",
-                             "partition": "p", "createdAt": "", "deliveryAttempt": 1, "data": 1}]}"#;
+                             "partition": "p", "createdAt": "", "deliveryAttempt": 1, "attempt": 1, "failures": 0, "data": 1}]}"#;
     let throttled = (StatusCode::TOO_MANY_REQUESTS, r#"{"error": "overloaded"}"#);
     let ok = |body| (StatusCode::OK, body);
     let steps = [

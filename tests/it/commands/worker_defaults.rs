@@ -1,11 +1,13 @@
 //! `regent consume` treats failures, crashes and replays as the TypeScript and Python workers do.
 
 use std::fs;
+use std::time::Duration;
 
+use axum::http::{StatusCode, Uri};
 use serde_json::json;
 
 use super::{command, printed, says, script};
-use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually, let_time_pass};
 
 /// Whether the group's next attempt lies more than this many seconds after `start`.
 async fn waits_beyond(broker: &TestBroker, group: &str, start: chrono::DateTime<chrono::Utc>, seconds: i64) -> bool {
@@ -35,7 +37,7 @@ async fn a_failed_message_waits_longer_before_each_retry() {
         &broker,
         &[
             (0, "consume q -g default -e false -n 1", "1 failed"),
-            (0, "consume q -g own -e false -n 2 --retry-delays 1ms,1m", "2 failed"),
+            (0, "consume q -g own --from start -e false -n 2 --retry-delays 1ms,1m", "2 failed"),
         ],
     )
     .await;
@@ -56,7 +58,10 @@ async fn a_message_that_keeps_losing_its_lease_becomes_a_dead_letter() {
     }
     let unlimited = ["consume", "q", "-p", "p", "-g", "unlimited", "-n", "1", "--max-deliveries", "0"];
     assert!(says(&broker, 0, &unlimited).await.contains("1 completed"));
-    let _consumer = command(&broker, &["consume", "q", "-p", "p", "-g", "default", "-e", "true"]).spawn().unwrap();
+    let _consumer =
+        command(&broker, &["consume", "q", "-p", "p", "-g", "default", "-e", "true", "--max-deliveries", "5"])
+            .spawn()
+            .unwrap();
     eventually(3 * PATIENCE, async || !broker.db.dead_letters().await.is_empty()).await;
     assert_eq!(broker.db.dead_letters().await[0].group_name, "default");
 }
@@ -95,8 +100,54 @@ async fn a_group_neither_skips_nor_repeats_jobs_unasked() {
             (1, "consume jobs -g g", "--from start"),
             (0, "consume jobs -g g --from start -n 2", "2 completed"),
             (0, "consume log -g g --newest-only -n 1", "1 completed"),
+            (1, "consume log -g renamed", "--from start"),
+            (1, "consume log", "--from start"),
+            (2, "consume log --from end", "can only be start"),
+            (0, "consume log --from start -n 2", "2 completed"),
             (1, "consume log -g g", "Pass --newest-only"),
         ],
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_message_keeps_its_place_unless_the_command_has_a_limit() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({"retryDelay": 3_600_000})).await;
+    broker.push_ids("q", "p", ["m", "later"]).await;
+    let start = chrono::Utc::now();
+    script(
+        &broker,
+        &[
+            (2, "consume q -e false --retry-limit never", "unlimited"),
+            (0, "consume q -g held -e false -n 4 --retry-delays 0", "4 failed"),
+            (0, "consume q -g limited -e false -n 2 --retry-delays 0 --retry-limit 1", "2 failed"),
+        ],
+    )
+    .await;
+    assert!(waits_beyond(&broker, "held", start, 30).await);
+    let letters = broker.db.dead_letters().await;
+    assert_eq!(letters.iter().map(|letter| letter.group_name.as_str()).collect::<Vec<_>>(), ["limited"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_response_that_arrives_after_its_lease_has_ended_is_not_processed() {
+    let respond = async |uri: Uri, _body: String| match uri.path() {
+        "/api/v1/pop/queue/q" => {
+            let_time_pass(Duration::from_secs(1)).await;
+            let message = json!({"transactionId": "m", "partitionId": "p", "leaseId": "l", "consumerGroup": "g", "partition": "p",
+                                 "createdAt": "", "deliveryAttempt": 1, "attempt": 1, "failures": 0, "data": "outdated"});
+            (StatusCode::OK, json!({"messages": [message]}).to_string())
+        }
+        "/api/v1/lease/l/extend" => (StatusCode::OK, json!({"success": false}).to_string()),
+        "/api/v1/ack/batch" => (StatusCode::OK, json!([{"success": false}]).to_string()),
+        _ => (StatusCode::FORBIDDEN, String::new()),
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let broker = Client::new(listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    for program in [&[][..], &["--exec", "cat"]] {
+        let said = says(&broker, 0, &[&["consume", "q", "--lease", "1s", "-n", "1"], program].concat()).await;
+        assert!(said.contains("its lease has ended") && !said.contains("outdated"), "{said}");
+    }
 }

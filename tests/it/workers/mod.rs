@@ -5,6 +5,8 @@ mod attempts;
 mod batch_acks;
 mod exact_acks;
 mod fallbacks;
+mod held_jobs;
+mod new_groups;
 mod offsets;
 mod slow_batches;
 mod small_pops;

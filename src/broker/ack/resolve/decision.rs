@@ -9,6 +9,7 @@
 #[cfg(test)]
 mod tests;
 
+pub use crate::broker::ack::retries::{AskedLimit, Charge, NackOutcome, RetryPolicy};
 pub use crate::broker::ack::status::{AckDelay, AckStatus, Signal};
 use crate::ids::Offset;
 
@@ -36,6 +37,7 @@ pub struct ResolvedItem {
     pub location: Location,
     /// The redelivery delay that the client requested.
     pub delay: Option<AckDelay>,
+    pub limit: AskedLimit,
 }
 
 /// The state of the cursor before the ack is applied.
@@ -57,15 +59,6 @@ impl Position {
     }
 }
 
-/// The queue options that decide what happens to a failed message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RetryPolicy {
-    /// How many times a failed message is redelivered before the broker gives up on it.
-    pub retry_limit: i32,
-    /// Whether a message that exceeds the retry limit is stored as a dead letter instead of being dropped.
-    pub dead_letters: bool,
-}
-
 /// The change that an ack makes to the cursor. Every variant except `Nothing` and `Advance` also ends the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -81,8 +74,7 @@ pub enum Effect {
         to: Offset,
         /// The offset of the nacked message.
         at: Offset,
-        /// Whether the nack counts against `retryLimit`. Only then does the queue's retry delay apply.
-        charged: bool,
+        charge: Charge,
         /// The delay that the nack requested.
         delay: Option<AckDelay>,
     },
@@ -126,7 +118,9 @@ impl Effect {
     pub fn retry_count(&self, before: Position) -> i32 {
         match *self {
             Effect::Nothing => before.retry_count,
-            Effect::Redeliver { to, charged, .. } => before.retry_count_at(to).saturating_add(i32::from(charged)),
+            Effect::Redeliver { to, charge, .. } => {
+                before.retry_count_at(to).saturating_add(charge.is_failure().into())
+            }
             Effect::Advance { .. } | Effect::Finish { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => 0,
         }
     }
@@ -199,24 +193,23 @@ pub fn decide(position: Position, policy: RetryPolicy, items: impl Iterator<Item
         .filter(|last| ceiling.is_none_or(|ceiling| *last < ceiling))
         .max();
     let to = completed.unwrap_or(committed);
-    // Take the delay from the nack chosen above. If the request contains that nack several times, use the longest
-    // delay.
-    let delay = signal.and_then(|(at, signal)| {
-        let same = items.filter(|item| item.status == AckStatus::Signal(signal));
-        same.filter(|item| matches!(item.location, Location::Span { first, .. } if first == at))
-            .filter_map(|item| item.delay)
-            .max()
+    let Some((at, signal)) = signal else {
+        return match completed {
+            None => Effect::Nothing,
+            Some(_) if position.batch_end.is_some_and(|end| to >= end) => Effect::Finish { to },
+            Some(_) => Effect::Advance { to },
+        };
+    };
+    // If the request contains that nack several times, the longest delay and the most lenient limit apply.
+    let same = items.filter(|item| {
+        item.status == AckStatus::Signal(signal) && matches!(item.location, Location::Span { first, .. } if first == at)
     });
-    match signal {
-        Some((at, Signal::Retry)) => Effect::Redeliver { to, at, charged: false, delay },
-        Some((at, Signal::Failed)) if position.retry_count_at(to) < policy.retry_limit => {
-            Effect::Redeliver { to, at, charged: true, delay }
+    let limit = same.clone().map(|item| item.limit).max().unwrap_or_default();
+    match policy.decide(signal, limit, position.retry_count_at(to)) {
+        NackOutcome::Retry(charge) => {
+            Effect::Redeliver { to, at, charge, delay: same.filter_map(|item| item.delay).max() }
         }
-        Some((at, Signal::Failed)) => Effect::GiveUp { at, prefix: to, filed: policy.dead_letters },
-        Some((at, Signal::Dlq)) => Effect::GiveUp { at, prefix: to, filed: true },
-        None if completed.is_none() => Effect::Nothing,
-        None if position.batch_end.is_some_and(|end| to >= end) => Effect::Finish { to },
-        None => Effect::Advance { to },
+        NackOutcome::GiveUp { is_filed } => Effect::GiveUp { at, prefix: to, filed: is_filed },
     }
 }
 

@@ -1,5 +1,5 @@
 //! Stores a dead letter for a message that has been delivered `maxDeliveries` times without an ack. The pop that finds
-//! such a message calls this, and then continues with the following messages.
+//! such a message calls this, and then continues with the following messages. A pop with `keepOrder` can pause the partition instead.
 //!
 //! The expired lease stays on the cursor until the dead letter is committed. If this step fails or the broker crashes,
 //! the next pop on any broker finds the same lease and repeats the step. The write is a compare-and-set, so only one
@@ -8,23 +8,30 @@
 use super::decision::Effect;
 use super::outcome::{Change, change_of, write_of};
 use super::{Settler, Written, settlement_of};
-use crate::broker::ack::item::PresentedLease;
+use crate::broker::ack::item::{PresentedLease, Release};
+use crate::broker::ack::last_errors;
 use crate::broker::messages::headers::only_group;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::cursors::acks::settlements::{RowLease, SpanRequest};
 use crate::store::cursors::claims::general::Exhausted;
 use crate::store::{StoreError, StoreResult};
 
+pub enum GivenUp {
+    Filed(QueueId, GroupId),
+    Paused(QueueId),
+}
+
 impl Settler {
-    /// Moves the cursor past a message that has reached `maxDeliveries`. Returns the ids of the queue and the group if a
-    /// dead letter was stored.
+    /// Moves the cursor past a message that has reached `maxDeliveries`. With `keeps_order`, it pauses a named partition
+    /// instead. Returns `None` if there is neither a new dead letter nor a pause.
     pub async fn give_up(
         &self,
         partition: PartitionId,
         group_name: &str,
         exhausted: Exhausted,
+        keeps_order: bool,
         announce: impl Fn(Change),
-    ) -> StoreResult<Option<(QueueId, GroupId)>> {
+    ) -> StoreResult<Option<GivenUp>> {
         let _cursor_lock = self.lock_cursor(partition, group_name).await.ok_or_else(StoreError::no_connection)?;
         // Read only the cursor. Passing `Foreign`, which matches no lease, stops the query from also reading the
         // transaction id hashes of the leased messages.
@@ -33,6 +40,14 @@ impl Settler {
         let expired = Some(RowLease { lease_id: exhausted.lease, live: false });
         let Some(row) = read.map(|read| read.row).filter(|row| row.lease == expired) else { return Ok(None) };
         let Some(at) = row.batch_end.filter(|end| *end > row.committed) else { return Ok(None) };
+        if keeps_order && row.is_named {
+            let text =
+                format!("The worker lost this job's lease {} times, for example by crashing", exhausted.deliveries);
+            let error = last_errors::plain(at, Some(&text));
+            let paused = self.statements.store.pause_after_crashes(partition, row.group, exhausted.lease, &error).await;
+            announce(Change { group: row.group, holder: Some(exhausted.lease), release: Some(Release::ENDED) });
+            return Ok(paused?.then_some(GivenUp::Paused(row.queue)));
+        }
         let (mut letter, mut _held) = (None, None);
         if row.dead_letters {
             let reason = reason(exhausted.deliveries);
@@ -58,7 +73,7 @@ impl Settler {
                 "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
             );
         }
-        Ok((written == Written::Committed && filed).then_some((row.queue, row.group)))
+        Ok((written == Written::Committed && filed).then_some(GivenUp::Filed(row.queue, row.group)))
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::backoff;
-use super::decision::{AckStatus, Effect, Location, Position, ResolvedItem, RetryPolicy};
+use super::decision::{AckStatus, Charge, Effect, Location, Position, ResolvedItem, RetryPolicy};
 use super::resolver::Resolver;
 use crate::broker::ack::item::{AckItem, Release};
 use crate::broker::ack::last_errors;
@@ -50,7 +50,12 @@ pub fn resolved<'a>(
 ) -> Vec<ResolvedItem> {
     items
         .zip(slots)
-        .map(|(item, slot)| ResolvedItem { status: item.status, location: resolver.location(*slot), delay: item.delay })
+        .map(|(item, slot)| ResolvedItem {
+            status: item.status,
+            location: resolver.location(*slot),
+            delay: item.delay,
+            limit: item.limit,
+        })
         .collect()
 }
 
@@ -59,14 +64,15 @@ pub fn position_of(row: &CursorRow) -> Position {
 }
 
 pub fn policy_of(row: &CursorRow) -> RetryPolicy {
-    RetryPolicy { retry_limit: row.retry_limit, dead_letters: row.dead_letters }
+    let may_hold = row.is_named && !row.is_unordered && !row.is_retry_limit_set;
+    RetryPolicy { retry_limit: row.retry_limit, may_hold, dead_letters: row.dead_letters }
 }
 
 /// How long the partition waits before a redelivery. `None` if neither the ack nor the queue asks for a wait.
 fn wait_of(effect: &Effect, row: &CursorRow) -> Option<Duration> {
     match *effect {
-        Effect::Redeliver { to, charged, delay, .. } => {
-            backoff::wait(row, delay, charged.then(|| position_of(row).retry_count_at(to)))
+        Effect::Redeliver { to, charge, delay, .. } => {
+            backoff::wait(row, delay, charge, position_of(row).retry_count_at(to))
         }
         _ => None,
     }
@@ -76,7 +82,7 @@ fn wait_of(effect: &Effect, row: &CursorRow) -> Option<Duration> {
 fn is_next_unstarted(effect: &Effect, items: &[AckItem]) -> bool {
     let mut nacks = items.iter().filter(|item| item.status != AckStatus::Completed);
     match effect {
-        Effect::Redeliver { charged: false, .. } => nacks.all(|item| item.has_started == Some(false)),
+        Effect::Redeliver { charge: Charge::Free, .. } => nacks.all(|item| item.has_started == Some(false)),
         Effect::GiveUp { .. } => nacks.filter(|item| item.has_started == Some(true)).count() == 1,
         _ => false,
     }
@@ -100,6 +106,7 @@ pub fn write_of(effect: &Effect, row: &CursorRow, items: &[AckItem]) -> CursorWr
         release: effect.releases(),
         not_before,
         is_next_unstarted: is_next_unstarted(effect, items),
+        held: if let Effect::Redeliver { at, charge: Charge::Unlimited, .. } = *effect { Some(at) } else { None },
     }
 }
 

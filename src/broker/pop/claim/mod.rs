@@ -115,7 +115,7 @@ impl Source<'_> {
             window_seconds: options.window_buffer,
             window_messages: WINDOW_MESSAGES,
             conflating: self.conflating,
-            deliveries_max: options.max_deliveries.max(self.request.fallback_deliveries_max(options)),
+            deliveries_max: self.request.deliveries_max(options).unwrap_or(options.max_deliveries),
             takes_suspect,
             by_label: matches!(self.request.scope, Scope::Labels(_)),
         }
@@ -298,7 +298,8 @@ impl Leaser {
         let exhausted: Vec<_> = exhausted.collect();
         if !exhausted.is_empty() {
             // The dead letters are stored even if the client disconnects.
-            let giving_up = Detached::new(self.ack.clone().give_up(request.group.clone(), exhausted));
+            let pauses = request.pauses_after_crashes(&queue.options);
+            let giving_up = Detached::new(self.ack.clone().give_up(request.group.clone(), exhausted, pauses));
             giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
             if is_empty && !has_claimed {
                 return Box::pin(claim_once()).await;
@@ -319,7 +320,7 @@ impl Leaser {
             partitions: budget.partitions,
             shares: 1,
             is_empty: lease.is_none(),
-            fallback_deliveries_max: request.fallback_deliveries_max(&queue.options),
+            deliveries_max: request.deliveries_max(&queue.options),
         };
         let is_shared = self.is_paced(request, false);
         let took = loop {

@@ -34,7 +34,7 @@ use crate::broker::ready::{Parking, ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::recent_pops::PopKey;
 use crate::config::SubscriptionMode;
-use crate::ids::{GroupId, QueueId, QueueName};
+use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId, QueueName};
 use crate::pinning;
 use crate::store::Store;
 use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
@@ -370,10 +370,7 @@ impl PopPath {
     /// Finds the consumer group, and registers it on its first pop. Returns `None` if the cached queue was stale.
     async fn register_group(&self, call: &mut PopCall, queue: &Queue) -> BrokerResult<Option<GroupRow>> {
         check_conflation(queue, call.request.conflation == Some(true))?;
-        if call.request.guards_start()
-            && !queue.options.ordered
-            && !self.groups.is_known_on(queue.id, &call.request.group)
-        {
+        if call.request.guards_start() && !self.groups.is_known_on(queue.id, &call.request.group) {
             Box::pin(self.check_start(&call.request)).await?;
         }
         let Some(row) = self.groups.register(queue.id, &call.request.group, self.wanted_on(call, queue)).await? else {
@@ -413,13 +410,24 @@ impl PopPath {
         if self.is_registered(request).await? {
             return Ok(());
         }
+        let name = |group: &str| match group {
+            QUEUE_MODE_GROUP => "the default group".to_owned(),
+            group => format!("the group {group}"),
+        };
+        let starts = if request.group == QUEUE_MODE_GROUP {
+            "'all' runs every stored job (on the command line, --from start), and only a named group can skip them"
+        } else {
+            "'all' runs every stored job, and 'new' skips them all, including unfinished ones (on the command line, \
+             --from start or --from end)"
+        };
         for queues in self.queue_ids(&request.scope).await?.chunks(unfinished::QUEUES_MAX) {
-            if let Some(queue) = self.store.queue_with_finished_jobs(queues, &request.group).await? {
+            let age = request.worker.age.map(|(age, arrived)| age + arrived.elapsed());
+            if let Some((queue, other)) = self.store.queue_with_finished_jobs(queues, &request.group, age).await? {
                 return Err(BrokerError::Conflict(format!(
-                    "the new group {} would repeat the jobs of queue {queue} that workers without a group have \
-                     finished. Remove the group, or state its start: 'all' runs every stored job, and 'new' skips \
-                     them all, including unfinished ones (on the command line, --from start or --from end)",
-                    request.group
+                    "{} is new on queue {queue}, and would repeat the jobs that {} has finished. Use that group, or \
+                     state the new one's start: {starts}",
+                    name(&request.group),
+                    name(&other)
                 )));
             }
         }

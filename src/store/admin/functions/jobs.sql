@@ -42,6 +42,8 @@ GRANT EXECUTE ON FUNCTION queen.jobs_of_cursor TO PUBLIC;
 
 -- Makes a message due now, or finishes it if `gives_up` is set. `lease` is the lease that the caller has seen on it.
 --
+-- Either ends a pause that the job's crashes have caused.
+--
 -- A job that is made due must run again, even if it has used up its deliveries. Only a lease that a pop finds expired can exhaust
 -- maxDeliveries, so an expired lease is counted here and removed. An SQS message that is due for its redrive gets one receive back.
 --
@@ -121,7 +123,8 @@ BEGIN
     ELSIF c.worker_id IS NULL OR c.lease_expires_at > at OR c.attempt_start > c.committed AND NOT queen.is_auto_ack_lease(c.worker_id) THEN
         UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end),
             expired_ends = CASE WHEN worker_id IS NOT NULL AND lease_expires_at <= at THEN expired_ends || batch_end ELSE expired_ends END,
-            batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL
+            batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL,
+            paused_until = CASE WHEN NOT queen.has_crash_pause(log_consumers) THEN paused_until END
         WHERE ctid = c.ctid;
     END IF;
     outcome := 'done';

@@ -3,6 +3,7 @@
 
 pub mod advances;
 pub mod extensions;
+pub mod held_jobs;
 pub mod last_errors;
 pub mod letters;
 pub mod settlements;

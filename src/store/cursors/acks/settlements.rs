@@ -20,7 +20,7 @@ use super::last_errors::LastError;
 use super::letters::{FiledLetter, bind_letters};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::Store;
-use crate::store::catalog::queues::Backoff;
+use crate::store::catalog::queues::{Backoff, is_retry_limit_set};
 use crate::store::error::{During, StoreError, StoreResult, Timed, corrupt};
 use crate::store::messages::segments::Span;
 use crate::store::statement::{PositionalRow, by_ordinal, compact, positional_row, sql_file, variant};
@@ -80,7 +80,10 @@ pub struct CursorRow {
     pub txns_start: Offset,
     /// The offset of the partition's newest message.
     pub last_offset: Offset,
+    /// Whether the partition is not the default one.
+    pub is_named: bool,
     pub retry_limit: i32,
+    pub is_retry_limit_set: bool,
     pub retry_delay_ms: i32,
     pub retry_backoff: Backoff,
     /// The upper limit of the retry delay, or 0 for no limit.
@@ -179,9 +182,11 @@ pub struct CursorWrite {
     pub not_before: NotBefore,
     /// Whether this delivery is left out of the attempts of the message after `committed`.
     pub is_next_unstarted: bool,
+    /// The job that has failed without a retry limit.
+    pub held: Option<Offset>,
 }
 
-/// Appends the six arrays that follow the addresses among the parameters of `queen.write_cursors`.
+/// Appends the seven arrays that follow the addresses among the parameters of `queen.write_cursors`.
 pub(in crate::store) fn bind_writes<'q, 'w>(
     query: Query<'q, Postgres, PgArguments>,
     writes: impl Iterator<Item = (&'w CursorWrite, Option<&'w LastError>)> + Clone,
@@ -194,6 +199,7 @@ pub(in crate::store) fn bind_writes<'q, 'w>(
         .bind(each().map(|write| write.not_before.seconds()).collect::<Vec<_>>())
         .bind(writes.clone().map(|(_, error)| error.map(LastError::pack)).collect::<Vec<_>>())
         .bind(each().map(|write| write.is_next_unstarted).collect::<Vec<_>>())
+        .bind(each().map(|write| write.held.map(|offset| offset.0)).collect::<Vec<_>>())
 }
 
 /// Names a cursor to read. Its hashes are read only if the cursor admits `lease`.
@@ -232,7 +238,9 @@ positional_row! {
         log_start: i64,
         txns_start: i64,
         last_offset: i64,
+        is_named: bool,
         retry_limit: i32,
+        declared_retry_limit: Option<i32>,
         retry_delay: i32,
         retry_backoff: f64,
         retry_delay_max: i32,
@@ -344,7 +352,9 @@ pub(in crate::store) fn decode_span(row: &PgRow) -> Result<SpanRead, sqlx::Error
             log_start: Offset(row.log_start),
             txns_start: Offset(row.txns_start),
             last_offset: Offset(row.last_offset),
+            is_named: row.is_named,
             retry_limit: row.retry_limit,
+            is_retry_limit_set: is_retry_limit_set(row.retry_limit, row.declared_retry_limit),
             retry_delay_ms: row.retry_delay,
             retry_backoff: Backoff(row.retry_backoff),
             retry_delay_max_ms: row.retry_delay_max,

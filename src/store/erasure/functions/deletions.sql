@@ -123,6 +123,7 @@ BEGIN
                 total_consumed = coalesce(total_consumed, committed + 1) + CASE WHEN handed_out > committed THEN least(handed_out, last) - committed ELSE 0 END,
                 batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, not_before = NULL,
                 batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, last_error = NULL,
+                paused_until = CASE WHEN NOT queen.has_crash_pause(log_consumers) THEN paused_until END,
                 handed_out = CASE WHEN handed_out > last THEN handed_out END, handed_at = CASE WHEN handed_out > last THEN handed_at END,
                 next_due = CASE WHEN handed_out > last THEN next_due END
             WHERE ctid = c.ctid;

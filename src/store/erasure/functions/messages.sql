@@ -8,8 +8,9 @@ DECLARE
 BEGIN
     -- The retry state belongs to the first message that the group can receive, or with conflation to the last that it has received.
     WITH reset AS (
-        UPDATE queen.log_consumers c SET batch_retry_count = 0, not_before = NULL
-        WHERE partition_id = part AND committed < target AND (batch_retry_count > 0 OR not_before IS NOT NULL)
+        UPDATE queen.log_consumers c SET batch_retry_count = 0, not_before = NULL,
+            paused_until = CASE WHEN NOT queen.has_crash_pause(c) THEN paused_until END
+        WHERE partition_id = part AND committed < target AND (batch_retry_count > 0 OR not_before IS NOT NULL OR queen.has_crash_pause(c))
           AND queen.hidden_offsets(part, group_id, target, target) = '{}'
           AND CASE WHEN (SELECT conflation FROM queen.consumer_groups WHERE id = group_id) THEN attempt_end = target
                    ELSE target = greatest(committed + 1, stored_from)

@@ -40,11 +40,12 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
           AND log_offset >= greatest(c.committed + 1, p.low) AND log_offset < expired.high)) FILTER (WHERE c.group_id IS DISTINCT FROM (
         SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1)), expired.high - p.low)
       FROM {positions} c) END,
-    -- Whether an expired message has a last error, which can quote its payload.
+    -- Whether an expired message is a held job, or has a last error, which can quote its payload.
     CASE WHEN {kind} = 0 AND expired.segments[2] + expired.segments[3] > 0 THEN (
-      SELECT true FROM queen.consumer_groups g, LATERAL (SELECT group_id, handed_out, last_error FROM queen.log_consumers
+      SELECT true FROM queen.consumer_groups g, LATERAL (SELECT group_id, handed_out, last_error, held_offset FROM queen.log_consumers
         WHERE partition_id = p.id AND group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) c
       WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL AND (queen.error_offset(c.last_error) < expired.high
+        OR c.held_offset BETWEEN p.low AND expired.high - 1
         OR c.handed_out >= p.low AND (SELECT true FROM queen.deliveries d WHERE d.partition_id = p.id AND d.group_id = c.group_id
           AND d.log_offset >= p.low AND d.log_offset < expired.high AND d.last_error IS NOT NULL LIMIT 1)) LIMIT 1) END
   FROM (
@@ -82,7 +83,8 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
     FROM (SELECT * FROM {rows} r WHERE r.base_offset < coalesce(kept.base_offset, p.last_offset + 1) OFFSET 0) r) expired),
 reached AS MATERIALIZED (SELECT max(nth) AS nth FROM visits),
 trimmed AS MATERIALIZED (
-  SELECT t.* FROM (SELECT array_agg(id) AS ids, array_agg(low) AS starts, array_agg(high) AS ends FROM visits WHERE high IS NOT NULL) v,
+  SELECT t.* FROM (SELECT array_agg(id) AS ids, array_agg(low) AS starts, array_agg(high) AS ends FROM visits
+    WHERE CASE WHEN has_errors THEN queen.expire_held_jobs(id, high) ELSE high IS NOT NULL END) v,
     queen.trim_partitions({kind}, v.ids, v.starts, v.ends) t),
 -- `oldest_at` is NULL for an empty partition, which its next push lists again. Rows that were pushed during this statement are
 -- not visible, but are no older than `written_at`.

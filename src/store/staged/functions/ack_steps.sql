@@ -13,6 +13,7 @@ DECLARE
     hash bytea;
     held record;
     policy record;
+    nack record;
     target bigint;
     is_over boolean := true;
     skips_messages boolean;
@@ -50,9 +51,7 @@ BEGIN
     WHERE c.partition_id = partition_key AND c.group_id BETWEEN group_key AND group_key AND c.worker_id = lease_id::uuid
       AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = c.group_id) = owner
     ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c;
-    SELECT g.name AS group_name, g.conflation, q.id AS queue_id, q.name AS queue_name, q.retry_limit, q.retry_delay,
-           q.retry_backoff, q.retry_delay_max,
-           q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters
+    SELECT g.name AS group_name, g.conflation, q.id AS queue_id, q.encryption_enabled
     INTO policy FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = held.group_id;
     IF policy.queue_id IS NULL OR held.lease_expires_at <= clock_timestamp() THEN
         PERFORM queen.refuse_lease();
@@ -82,10 +81,13 @@ BEGIN
         END IF;
     END IF;
 
+    IF status <> 'completed' THEN
+        nack := queen.decide_nack(policy.queue_id, status, held.batch_retry_count, delay_ms);
+    END IF;
     IF status = 'completed' THEN
         is_over := target >= held.batch_end;
         PERFORM queen.move_cursors(ARRAY[held.address], ARRAY[target], ARRAY[is_over]);
-    ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
+    ELSIF nack.is_retried THEN
         -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
         -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
         has_gap := skips_messages;
@@ -94,28 +96,13 @@ BEGIN
         END IF;
         PERFORM queen.move_cursors(ARRAY[held.address], ARRAY[held.committed], '{true}', comes_again => true,
             retries => held.batch_retry_count + CASE WHEN status = 'failed' THEN 1 ELSE 0 END,
-            delay => CASE WHEN delay_ms IS NOT NULL THEN delay_ms / 1000.0 WHEN status = 'failed' AND policy.retry_delay > 0 THEN date_part(
-                'epoch', queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.batch_retry_count)) END);
+            delay => nack.wait);
         IF reason <> '' OR skips_messages THEN
-            PERFORM queen.keep_error(partition_key, held.group_id, target, lease_id::uuid, reason,
-                                     (SELECT q.encryption_enabled FROM queen.queues q WHERE q.id = policy.queue_id));
+            PERFORM queen.keep_error(partition_key, held.group_id, target, lease_id::uuid, reason, policy.encryption_enabled);
         END IF;
     ELSE
-        IF status = 'dlq' OR policy.dead_letters THEN
-            PERFORM queen.check_disk();
-            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, reason,
-                retry_count, base_offset, created_at, payload_bytes, frames)
-            SELECT owner, policy.queue_id, p.id, target, policy.group_name, policy.queue_name, p.name,
-                coalesce(nullif(ack_message.reason, ''), 'Retries exhausted'), held.batch_retry_count, s.base_offset, s.created_at, s.payload_bytes,
-                s.frames
-            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partition_key AND partition_key ORDER BY id DESC LIMIT 1) p
-            CROSS JOIN LATERAL (
-                SELECT * FROM queen.log_segments x WHERE x.partition_id = p.id AND x.base_offset <= target
-                ORDER BY x.base_offset DESC LIMIT 1) s
-            WHERE p.log_start <= target AND s.base_offset + s.message_count > target;
-            IF NOT FOUND THEN
-                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
-            END IF;
+        IF nack.is_filed THEN
+            PERFORM queen.file_nack(partition_key, policy.group_name, target, held.batch_retry_count, reason);
         END IF;
         PERFORM queen.move_cursors(ARRAY[held.address], ARRAY[target], '{true}', comes_again => true);
     END IF;
@@ -180,15 +167,6 @@ BEGIN
     RETURN lowest;
 END $$;
 REVOKE ALL ON FUNCTION queen.first_offset_of FROM PUBLIC;
-
--- Computes the delay before a message is redelivered that had already failed `failures_before` times. The broker applies the same rule
--- (src/broker/ack/resolve/backoff.rs). The exponent is limited so that the product cannot overflow; e^25 ms is above every maximum.
-CREATE OR REPLACE FUNCTION queen.retry_wait(delay_ms int, backoff float8, delay_max_ms int, failures_before int) RETURNS interval
-LANGUAGE sql VOLATILE
-RETURN make_interval(secs =>
-    least(delay_ms * exp(least(failures_before * ln(backoff), 25)), coalesce(nullif(delay_max_ms, 0), 2147483647))
-    * CASE WHEN backoff > 1 THEN 1 - 0.2 * random() ELSE 1 END / 1000);
-REVOKE ALL ON FUNCTION queen.retry_wait FROM PUBLIC;
 
 -- Raises QL001, the error for an invalid or expired lease.
 CREATE OR REPLACE FUNCTION queen.refuse_lease() RETURNS void

@@ -62,6 +62,7 @@ DECLARE
     named record;
     held record;
     policy record;
+    nack record;
     due timestamptz;
     is_last boolean;
 BEGIN
@@ -89,35 +90,26 @@ BEGIN
             RAISE EXCEPTION 'unresolvable: the lease has no unfinished message at offset %', at_offset USING ERRCODE = 'QL003';
         END IF;
     END IF;
-    SELECT g.name AS group_name, q.* INTO policy
+    SELECT g.name AS group_name, q.id, q.encryption_enabled INTO policy
     FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = held.group_id;
     is_last := NOT EXISTS (SELECT FROM queen.deliveries WHERE lease_id = lease AND ctid <> held.ctid);
     IF policy.id IS NULL OR held.due_at <= clock_timestamp() THEN
         PERFORM queen.refuse_lease();
     END IF;
 
-    IF status = 'retry' OR status = 'failed' AND held.failures < policy.retry_limit THEN
-        due := clock_timestamp() + CASE WHEN delay_ms IS NOT NULL THEN make_interval(secs => delay_ms / 1000.0)
-            WHEN status = 'failed' AND policy.retry_delay > 0
-            THEN queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.failures) ELSE '0' END;
+    IF status <> 'completed' THEN
+        nack := queen.decide_nack(policy.id, status, held.failures, delay_ms);
+        IF nack.is_retried THEN
+            due := clock_timestamp() + make_interval(secs => coalesce(nack.wait, 0));
+        ELSIF nack.is_filed THEN
+            PERFORM queen.file_nack(held.partition_id, policy.group_name, held.log_offset, held.failures, error);
+        END IF;
+    END IF;
+    IF due IS NULL THEN
+        DELETE FROM queen.deliveries WHERE ctid = held.ctid;
+    ELSE
         UPDATE queen.deliveries SET lease_id = NULL, is_final = false, started_at = clock_timestamp(), due_at = due,
             failures = failures + (status = 'failed')::int WHERE ctid = held.ctid;
-    ELSE
-        IF status = 'dlq' OR status = 'failed' AND (policy.dead_letter_queue OR policy.dlq_after_max_retries) THEN
-            PERFORM queen.check_disk();
-            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name,
-                reason, retry_count, base_offset, created_at, payload_bytes, frames)
-            SELECT owner, policy.id, p.id, held.log_offset, policy.group_name, policy.name, p.name,
-                   coalesce(nullif(error, ''), 'Retries exhausted'), held.failures, s.base_offset, s.created_at, s.payload_bytes, s.frames
-            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN held.partition_id AND held.partition_id ORDER BY id DESC LIMIT 1) p,
-                 LATERAL (SELECT * FROM queen.log_segments WHERE partition_id = p.id AND base_offset <= held.log_offset
-                          ORDER BY base_offset DESC LIMIT 1) s
-            WHERE p.log_start <= held.log_offset AND s.base_offset + s.message_count > held.log_offset;
-            IF NOT FOUND THEN
-                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
-            END IF;
-        END IF;
-        DELETE FROM queen.deliveries WHERE ctid = held.ctid;
     END IF;
     INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed, keeps_lease)
     VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int, keep_lease);

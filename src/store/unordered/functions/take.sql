@@ -4,7 +4,7 @@
 --
 -- The arrays from `leases` on have one element per pop. A pop takes at most `wanted` messages from `widths` partitions, and at most
 -- one in `shares` of a partition's backlog. Messages that have reached maxDeliveries are leased to `reaper`.
--- `fallback_deliveries_max` applies if the queue sets no such limit.
+-- `fallback_deliveries_max` replaces that option unless it is 0, and turns it off if it is negative.
 --
 -- Each result row has one of these kinds:
 --   leased, alone   Pop number `pop` has leased the offsets from `first` to `last`. After `alone`, it must take nothing else.
@@ -65,8 +65,8 @@ BEGIN
         kind := 'stale';
         RETURN NEXT;
         RETURN;
-    ELSIF fallback_deliveries_max > 0 AND options.deliveries_max = 0 THEN
-        options.deliveries_max := fallback_deliveries_max;
+    ELSIF fallback_deliveries_max <> 0 THEN
+        options.deliveries_max := greatest(fallback_deliveries_max, 0);
     END IF;
 
     FOREACH partition IN ARRAY partitions LOOP

@@ -10,7 +10,12 @@ const FAILED: AckStatus = AckStatus::Signal(Signal::Failed);
 const DLQ: AckStatus = AckStatus::Signal(Signal::Dlq);
 
 fn at(offset: i64, status: AckStatus) -> ResolvedItem {
-    ResolvedItem { status, location: Location::Span { first: Offset(offset), last: Offset(offset) }, delay: None }
+    ResolvedItem {
+        status,
+        location: Location::Span { first: Offset(offset), last: Offset(offset) },
+        delay: None,
+        limit: AskedLimit::OfQueue,
+    }
 }
 
 fn row(retry_count: i32) -> Position {
@@ -18,7 +23,7 @@ fn row(retry_count: i32) -> Position {
 }
 
 fn policy(retry_limit: i32, dead_letters: bool) -> RetryPolicy {
-    RetryPolicy { retry_limit, dead_letters }
+    RetryPolicy { retry_limit, may_hold: false, dead_letters }
 }
 
 fn effect(items: &[ResolvedItem]) -> Effect {
@@ -42,7 +47,7 @@ fn silence_completes_and_the_end_of_the_batch_releases() {
     assert_eq!(effect(&[at(12, COMPLETED)]), Effect::Advance { to: Offset(12) });
     assert_eq!(effect(&[at(19, COMPLETED)]), Effect::Finish { to: Offset(19) });
     assert_eq!(effect(&[]), Effect::Nothing);
-    let below = ResolvedItem { status: DLQ, location: Location::BelowCursor, delay: None };
+    let below = ResolvedItem { location: Location::BelowCursor, ..at(0, DLQ) };
     assert_eq!(effect(&[below]), Effect::Nothing);
     assert_eq!(verdict(&Effect::Nothing, below), AckVerdict::AlreadyCommitted);
 }
@@ -50,7 +55,10 @@ fn silence_completes_and_the_end_of_the_batch_releases() {
 #[test]
 fn the_lowest_signal_clamps_and_the_strongest_one_decides() {
     let mixed = [at(10, COMPLETED), at(11, FAILED), at(12, COMPLETED), at(13, COMPLETED)];
-    assert_eq!(effect(&mixed), Effect::Redeliver { to: Offset(10), at: Offset(11), charged: true, delay: None });
+    assert_eq!(
+        effect(&mixed),
+        Effect::Redeliver { to: Offset(10), at: Offset(11), charge: Charge::Limited, delay: None }
+    );
     assert!(mixed.iter().all(|item| verdict(&effect(&mixed), *item) == AckVerdict::Done { dlq: false }));
 
     let tie = [at(11, RETRY), at(11, DLQ), at(11, FAILED), at(11, COMPLETED), at(13, DLQ)];
@@ -65,7 +73,7 @@ fn the_lowest_signal_clamps_and_the_strongest_one_decides() {
 fn the_budget_is_retry_limit_redeliveries() {
     for (count, limit, charged) in [(0, 3, true), (2, 3, true), (3, 3, false), (0, 0, false), (0, -1, false)] {
         let got = decide(row(count), policy(limit, true), [at(10, FAILED)].into_iter());
-        assert_eq!(matches!(got, Effect::Redeliver { charged: true, .. }), charged, "{count} of {limit}");
+        assert_eq!(matches!(got, Effect::Redeliver { charge: Charge::Limited, .. }), charged, "{count} of {limit}");
         assert_eq!(got.retry_count(row(count)), if charged { count + 1 } else { 0 });
     }
     let dropped = decide(row(3), policy(3, false), [at(10, FAILED)].into_iter());
@@ -78,11 +86,11 @@ fn the_budget_is_retry_limit_redeliveries() {
 #[test]
 fn an_id_stored_twice_completes_high_and_fails_low() {
     let twice =
-        |status| ResolvedItem { status, location: Location::Span { first: Offset(11), last: Offset(15) }, delay: None };
+        |status| ResolvedItem { location: Location::Span { first: Offset(11), last: Offset(15) }, ..at(0, status) };
     assert_eq!(effect(&[twice(COMPLETED)]), Effect::Advance { to: Offset(15) });
     assert_eq!(
         effect(&[twice(RETRY)]),
-        Effect::Redeliver { to: Offset(9), at: Offset(11), charged: false, delay: None }
+        Effect::Redeliver { to: Offset(9), at: Offset(11), charge: Charge::Free, delay: None }
     );
 }
 
@@ -191,7 +199,7 @@ prop_compose! {
                 1 => Location::Unresolvable,
                 _ => Location::Span { first: Offset(first as i64), last: Offset(last as i64) },
             };
-            ResolvedItem { status: status[kind], location: place, delay: None }
+            ResolvedItem { location: place, ..at(0, status[kind]) }
         }).collect();
         (start, span, tail, lease, retry_count, policy(retry_limit, dead_letters), items)
     }

@@ -7,14 +7,17 @@
 --   delays      The seconds until the next delivery. NULL keeps the current delay, and 0 clears it.
 --   errors      The last error to store, or NULL
 --   unstarted   Whether the consumer has not started the message after the target
+--   held        The offset of the message if it has failed without a retry limit, or NULL
 CREATE OR REPLACE FUNCTION queen.write_cursors(addresses tid[], targets bigint[], retry_counts int[], releases boolean[], delays float8[],
-    errors bytea[] DEFAULT NULL, unstarted boolean[] DEFAULT NULL)
+    errors bytea[] DEFAULT NULL, unstarted boolean[] DEFAULT NULL, held bigint[] DEFAULT NULL)
 RETURNS TABLE (nth int, delayed_until timestamptz) LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY UPDATE queen.log_consumers c SET
         committed = m.target, total_consumed = c.total_consumed + (m.target - c.committed), batch_retry_count = m.retries,
         last_error = CASE WHEN errors[m.nth] IS NOT NULL THEN queen.unless_removed(c.partition_id, errors[m.nth])
                           WHEN m.target = c.committed THEN c.last_error END,
+        held_offset = CASE WHEN m.target = c.committed AND m.retries = c.batch_retry_count THEN c.held_offset ELSE held[m.nth] END,
+        paused_until = CASE WHEN c.pause_set_at = '-infinity' AND m.target > c.committed THEN NULL ELSE c.paused_until END,
         -- A message that was not started keeps only the attempts that were its own.
         attempts = CASE WHEN c.attempt_end > m.target THEN CASE WHEN unstarted[m.nth] IS NOT TRUE THEN c.attempts
                         WHEN c.attempt_start > m.target THEN greatest(c.attempts - 1, 0) ELSE 0 END END,

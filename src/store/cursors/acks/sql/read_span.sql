@@ -6,7 +6,8 @@
 --   $3 lease_ids uuid[] (hashes are returned only if the id is NULL or names the live lease)
 SELECT u.ord, c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
   coalesce(c.lease_expires_at > now.at, false) AS live, c.batch_retry_count, p.log_start, p.txns_start, p.last_offset,
-  q.retry_limit, q.retry_delay, q.retry_backoff, q.retry_delay_max,
+  p.name <> 'Default' AS is_named, q.retry_limit, q.declared_retry_limit,
+  q.retry_delay, q.retry_backoff, q.retry_delay_max,
   greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to,
   q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation,
        NOT q.ordered OR c.handed_out IS NOT NULL AS is_unordered,

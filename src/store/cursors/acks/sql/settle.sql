@@ -4,9 +4,9 @@
 --   The cursors:      $1 partition_ids bigint[], $2 group_ids int[]
 --   As read:          $3 committed bigint[], $4 retry_counts int[], $5 batch_ends bigint[], $6 lease_ids uuid[],
 --                     $7 is_live boolean[]
---   The new values:   $8, $9, $10, $11, $12, $13 (the parameters of `queen.write_cursors` after the first)
---   If `has_letters`: $14 dead_letter_ids uuid[] (one per cursor, may be NULL), and the inserted columns in
---                     $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30
+--   The new values:   $8, $9, $10, $11, $12, $13, $14 (the parameters of `queen.write_cursors` after the first)
+--   If `has_letters`: $15 dead_letter_ids uuid[] (one per cursor, may be NULL), and the inserted columns in
+--                     $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31
 WITH settled AS (
   SELECT (queen.write_cursors(ARRAY (
     SELECT (
@@ -29,14 +29,14 @@ WITH settled AS (
       SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::bigint[]), unnest($4::int[]), unnest($5::bigint[]),
         unnest($6::uuid[]), unnest($7::boolean[])
     ) AS u (partition_id, group_id, committed, retry_count, batch_end, worker_id, is_live)),
-    $8, $9, $10, $11, $12, $13)).nth AS ord)
+    $8, $9, $10, $11, $12, $13, $14)).nth AS ord)
 \if :has_letters
 , filed AS (
   INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name,
     message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers)
-  SELECT * FROM unnest($15::uuid[], $16::uuid[], $17::int[], $18::bigint[], $19::bigint[], $20::text[], $21::text[],
-    $22::text[], $23::uuid[], $24::text[], $25::bytea[], $26::text[], $27::int[], $28::timestamptz[], $29::boolean[],
-    $30::text[]) AS l (id)
-  WHERE l.id = ANY (ARRAY (SELECT ($14::uuid[])[ord] FROM settled)))
+  SELECT * FROM unnest($16::uuid[], $17::uuid[], $18::int[], $19::bigint[], $20::bigint[], $21::text[], $22::text[],
+    $23::text[], $24::uuid[], $25::text[], $26::bytea[], $27::text[], $28::int[], $29::timestamptz[], $30::boolean[],
+    $31::text[]) AS l (id)
+  WHERE l.id = ANY (ARRAY (SELECT ($15::uuid[])[ord] FROM settled)))
 \endif
 SELECT ord::bigint FROM settled
