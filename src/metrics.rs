@@ -5,8 +5,8 @@
 //! Each module updates its own counters, and gauges are read when Prometheus scrapes the broker (`broker/gauges.rs`).
 //! `tests/dashboards.rs` checks that the code, documentation, dashboards and alerts all refer to the same metrics.
 //!
-//! To bound the number of series, no label holds a partition. Only configured queues and the busiest few get queue and
-//! group labels (`broker/statistics/watched_queues.rs`). A metric that Queen MQ also has keeps its `queen_` name. All
+//! To bound the number of series, only the gauge of a few held jobs names partitions. Only configured queues and the busiest
+//! few get queue and group labels (`broker/statistics/watched_queues.rs`). A metric that Queen MQ also has keeps its `queen_` name. All
 //! others start with `regent_`.
 
 mod labels;
@@ -241,6 +241,7 @@ metrics! {
     QUEUE_SNAPSHOT_AGE = Gauge "regent_queue_snapshot_age_seconds" ["queue" WATCHED], "Time since the queue's message counts were computed.";
     PROBLEMS = Gauge "regent_problems" ["kind" PROBLEM_KINDS, "severity" SEVERITIES], "Current problems of all tenants. Every broker reports the same list.";
     QUEUE_PROBLEMS = Gauge "regent_queue_problems" ["queue" WATCHED, "kind" PROBLEM_KINDS, "severity" SEVERITIES], "Current problems of the queue and its groups. It exists only while there are some.";
+    HELD_JOB_FAILURES = Gauge "regent_held_job_failures" ["queue" WATCHED, "group" WATCHED, "partition" WATCHED], "Failures of a job that its partition waits for. It names one partition of each of up to 20 groups with the problem held_job.";
     DLQ_DEPTH = Gauge "queen_dlq_depth" ["scope" CLUSTER], "Dead letters in all queues, as of the latest statistics.";
     DLQ_DEPTH_BY_QUEUE = Gauge "queen_dlq_depth_by_queue" ["queue" WATCHED], "Dead letters in the queue.";
     QUEUE_PUSH_MESSAGES_PER_MINUTE = Gauge "queen_queue_push_messages_per_minute" ["queue" WATCHED], "Messages stored in the latest recorded minute, by all brokers.";

@@ -42,7 +42,7 @@ groups:
           runbook: docs/runbooks.md#regentdatabaseaway
       # The alert takes its severity from the metric. While one broker cannot reach PostgreSQL, the others take it for stopped, and warn of its spool.
       - alert: RegentProblem
-        expr: max by (cluster, namespace, job, env, cell, kind, severity) (regent_problems > 0 unless (regent_problems{kind=~"spooled|spool_stranded|database_.+"} and ignoring (kind, severity) last_over_time(regent:database_away[10m]) or regent_problems{kind="spool_stranded",severity="warning"} and on (cluster, namespace, job, env, cell) regent:database_away or regent_problems{kind="spooled"} and on (cluster, namespace, job, env, cell) ALERTS{alertname="RegentSpoolWaits"}))
+        expr: max by (cluster, namespace, job, env, cell, kind, severity) (regent_problems > 0 unless (regent_problems{kind=~"held_job"} or regent_problems{kind=~"spooled|spool_stranded|database_.+"} and ignoring (kind, severity) last_over_time(regent:database_away[10m]) or regent_problems{kind="spool_stranded",severity="warning"} and on (cluster, namespace, job, env, cell) regent:database_away or regent_problems{kind="spooled"} and on (cluster, namespace, job, env, cell) ALERTS{alertname="RegentSpoolWaits"}))
         for: 2m
         annotations:
           summary: "Problem {{ $labels.kind }}{{ range $n, $found := printf `max by (queue) (regent_queue_problems{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q,kind=%q,severity=%q})` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell $labels.kind $labels.severity | query | sortByLabel `queue` }}{{ if $n }},{{ else }} on queue{{ end }} {{ $found.Labels.queue }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}. Run regent doctor for the remedy."
@@ -157,7 +157,7 @@ groups:
           summary: "Pops have been queueing inside the broker for five minutes ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentpopswaitforturn
       - alert: RegentDeliveriesOld
-        expr: histogram_quantile(0.5, sum by (cluster, namespace, job, env, cell, le) (rate(regent_pop_delivery_age_seconds_bucket[5m]) unless ignoring (le, kind, severity) regent_problems{kind=~"group_lagging|stuck_messages"} > 0)) > 300
+        expr: histogram_quantile(0.5, sum by (cluster, namespace, job, env, cell, le) (rate(regent_pop_delivery_age_seconds_bucket[5m]) unless ignoring (le, kind, severity) regent_problems{kind=~"group_lagging|held_job|stuck_messages"} > 0)) > 300
         for: 10m
         labels:
           severity: warning
@@ -165,13 +165,22 @@ groups:
           summary: "The median age of delivered messages is above five minutes{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentdeliveriesold
       - alert: RegentRedeliveries
-        expr: sum by (cluster, namespace, job, env, cell) (rate(regent_pop_deliveries_total{attempt="again"}[5m]) unless ignoring (attempt, kind, severity) regent_problems{kind=~"stuck_messages|late_acks|dead_letters"} > 0) / sum by (cluster, namespace, job, env, cell) (rate(regent_pop_deliveries_total[5m])) > 0.1
+        expr: sum by (cluster, namespace, job, env, cell) (rate(regent_pop_deliveries_total{attempt="again"}[5m]) unless ignoring (attempt, kind, severity) regent_problems{kind=~"stuck_messages|held_job|late_acks|dead_letters"} > 0) / sum by (cluster, namespace, job, env, cell) (rate(regent_pop_deliveries_total[5m])) > 0.1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "More than 10% of deliveries are redeliveries{{ with $labels.cell }} (in {{ . }}){{ end }}"
           runbook: docs/runbooks.md#regentredeliveries
+      - alert: RegentJobHeld
+        expr: max by (cluster, namespace, job, env, cell) (regent_problems{kind="held_job"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "A job keeps failing and holds up its partition{{ range printf `max by (queue, group, partition) (regent_held_job_failures{cluster=%q,namespace=%q,job=%q,env=%q,cell=%q})` $labels.cluster $labels.namespace $labels.job $labels.env $labels.cell | query | sortByLabel `queue` }}; {{ .Labels.partition }} of queue {{ .Labels.queue }}, group {{ .Labels.group }}{{ end }}{{ with $labels.cell }} (in {{ . }}){{ end }}"
+          description: >-
+            Run regent doctor for the error. Fix its cause and retry the job now, or dead-letter it.
+          runbook: docs/runbooks.md#regentjobheld
       - alert: RegentPartitionStuck
         expr: sum by (cluster, namespace, job, env, cell) (increase(regent_pop_stuck_deliveries_total[15m])) > 0
         labels:
@@ -195,7 +204,7 @@ groups:
           summary: "A group commit of acks failed ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentackflushfailed
       - alert: RegentFastPathCold
-        expr: sum by (cluster, namespace, job, env, cell) (rate(regent_ack_misses_total[10m]) unless ignoring (reason, kind, severity) regent_problems{kind=~"stuck_messages|late_acks|dead_letters"} > 0) / (sum by (cluster, namespace, job, env, cell) (rate(regent_ack_hits_total[10m])) + sum by (cluster, namespace, job, env, cell) (rate(regent_ack_misses_total[10m]))) > 0.5
+        expr: sum by (cluster, namespace, job, env, cell) (rate(regent_ack_misses_total[10m]) unless ignoring (reason, kind, severity) regent_problems{kind=~"stuck_messages|held_job|late_acks|dead_letters"} > 0) / (sum by (cluster, namespace, job, env, cell) (rate(regent_ack_hits_total[10m])) + sum by (cluster, namespace, job, env, cell) (rate(regent_ack_misses_total[10m]))) > 0.5
         for: 30m
         labels:
           severity: info

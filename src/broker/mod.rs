@@ -401,6 +401,7 @@ impl Broker {
         let watched = self.activity.watched();
         watched.render(&self.ready.parked_by_queue())
             + &watched.render_problems(&self.problems.by_queue())
+            + watched.names_others().then(|| self.problems.held_jobs()).as_deref().map_or("", String::as_str)
             + &self.activity.render_groups()
     }
 

@@ -141,6 +141,7 @@ pub const PROBLEM_KINDS: &[&str] = &[
     "group_lagging",
     "group_paused",
     "backlog_expiring",
+    "held_job",
     "stuck_messages",
     "slots_held",
     "long_job",

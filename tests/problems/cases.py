@@ -64,6 +64,16 @@ def poison_message(queue):
     queue.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
 
 
+def failing_job(queue):
+    queue.push(2)
+    for _ in range(4):
+        item = {key: value for key, value in queue.pop()[0].items() if key in ("transactionId", "partitionId", "leaseId")}
+        queue.call("POST", "/api/v1/ack", item | {"status": "failed", "keepOrder": True, "consumerGroup": "g"})
+    yield
+    queue.regent("group", "g", "--queue", queue.name, "--retry", "--all", "--yes").check_returncode()
+    queue.drain()
+
+
 def sqs_backoff(queue):
     queue.sqs("CreateQueue")
     queue.regent("queue", queue.name, "--set", "maxConcurrency=1").check_returncode()
@@ -328,6 +338,7 @@ ROUNDS = [
         (hung_partition, "long_job", "warning"),
         (whole_backlog_in_one_pop, "large_batches", "warning"),
         (abandoned_group, "retention_held", "warning"),
+        (failing_job, "held_job", "critical"),
         (poison_message, "stuck_messages", "critical"),
         (forgotten_test, "test_consumer", "warning"),
         (never_read, "no_consumers", "warning"),
@@ -361,4 +372,9 @@ ROUNDS = [
 # This needs a small file system, which tests/it/commands/storage.rs mounts.
 TESTED_ELSEWHERE = {"disk_filling"}
 # These kinds are left to an alert of their own.
-OWN_ALERTS = {"spooled": "RegentSpoolWaits", "database_unavailable": "RegentDatabaseAway", "database_errors": "RegentDatabaseAway"}
+OWN_ALERTS = {
+    "held_job": "RegentJobHeld",
+    "spooled": "RegentSpoolWaits",
+    "database_unavailable": "RegentDatabaseAway",
+    "database_errors": "RegentDatabaseAway",
+}

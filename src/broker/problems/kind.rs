@@ -18,6 +18,7 @@ pub enum Kind {
     GroupLagging,
     GroupPaused,
     BacklogExpiring,
+    HeldJob,
     StuckMessages,
     SlotsHeld,
     LongJob,

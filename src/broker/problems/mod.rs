@@ -6,6 +6,7 @@
 
 mod cell;
 mod groups;
+mod held_jobs;
 mod kind;
 mod missing_keys;
 mod moves;
@@ -61,6 +62,8 @@ pub struct Problems {
     requested: ResultCache<(), ()>,
     passes: tokio::sync::Mutex<Passes>,
     by_queue: ArcSwap<QueueProblems>,
+    /// The gauge of held jobs, as Prometheus text.
+    held_jobs: ArcSwap<String>,
     /// Set while the database is unavailable, which is the one problem that cannot be stored.
     outage: parking_lot::Mutex<Option<Problem>>,
 }
@@ -98,6 +101,7 @@ impl Problems {
             requested: ResultCache::default(),
             passes: Default::default(),
             by_queue: Default::default(),
+            held_jobs: Default::default(),
             outage: Default::default(),
         })
     }
@@ -125,6 +129,10 @@ impl Problems {
 
     pub(super) fn by_queue(&self) -> Arc<QueueProblems> {
         self.by_queue.load_full()
+    }
+
+    pub(super) fn held_jobs(&self) -> Arc<String> {
+        self.held_jobs.load_full()
     }
 
     /// Reads the worst `per_kind` problems of each kind, critical ones first.
@@ -173,7 +181,7 @@ impl Problems {
         self.statistics.recount_small_backlogs().await?;
         self.check_database().await?;
         self.check_broker(&mut passes).await?;
-        self.by_queue.store(passes.report.update(&self.store).await?.into());
+        self.report(&mut passes.report).await?;
         passes.requested_at = Some(began);
         Ok(())
     }
@@ -186,8 +194,14 @@ impl Problems {
         // A check that keeps failing must not hide the results of the others.
         let shared = if is_due { self.check_database().await } else { Ok(()) };
         let own = self.check_broker(&mut passes).await;
-        self.by_queue.store(passes.report.update(&self.store).await?.into());
+        self.report(&mut passes.report).await?;
         shared.and(own)
+    }
+
+    async fn report(&self, report: &mut Report) -> BrokerResult<()> {
+        self.by_queue.store(report.update(&self.store).await?.into());
+        self.held_jobs.store(self.render_held_jobs(report.of_kind(Kind::HeldJob)).await?.into());
+        Ok(())
     }
 
     async fn check_database(&self) -> BrokerResult<()> {
@@ -204,8 +218,8 @@ impl Problems {
         let mut problems: Vec<(Source, Problem)> = backlogs.iter().filter_map(of_queue).collect();
         // Messages are meant to wait in a dead-letter queue, so its groups are not checked.
         let read: Vec<_> = backlogs.iter().filter(|queue| queue.redriven_at.is_none()).map(|queue| queue.id).collect();
-        for group in self.store.group_totals(&read, &[]).await? {
-            let found = group.problems(self.maintenance.is_on(Mode::Pop));
+        let groups = self.store.group_totals(&read, &[]).await?;
+        for (group, found) in groups.iter().zip(self.of_groups(&groups, self.maintenance.is_on(Mode::Pop)).await?) {
             problems.extend(found.into_iter().map(|problem| (Source::Backlog(group.queue_id), problem)));
         }
         let sources: Vec<Source> = backlogs.iter().map(|queue| Source::Backlog(queue.id)).collect();

@@ -24,6 +24,10 @@ impl Report {
         self.0.values().any(|problem| problem.kind == kind.into_str())
     }
 
+    pub(super) fn of_kind(&self, kind: Kind) -> Vec<&Problem> {
+        self.0.values().filter(|problem| problem.kind == kind.into_str()).collect()
+    }
+
     /// Returns the problems whose queues the metrics may name.
     pub(super) async fn update(&mut self, store: &Store) -> BrokerResult<QueueProblems> {
         let keys = store.problem_keys().await?;

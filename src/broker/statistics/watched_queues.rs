@@ -31,7 +31,7 @@ const SAMPLE_LIFE_MIN: Duration = Duration::from_secs(10);
 
 /// Escapes a queue or group name for use as a Prometheus label value, by doubling every backslash. The exporter leaves
 /// `\\` and `\"` unchanged, so two different names could otherwise produce the same label.
-pub(super) fn label_value(name: &str) -> String {
+pub fn label_value(name: &str) -> String {
     name.replace('\\', r"\\")
 }
 
@@ -280,6 +280,11 @@ impl WatchedQueues {
             }
         });
         recorder.handle().render()
+    }
+
+    /// Whether the metrics may name queues that the operator has not.
+    pub fn names_others(&self) -> bool {
+        self.busiest_max > 0
     }
 
     /// Renders the gauge from which alerts take the names of queues. It names the watched queues, and a few more of each

@@ -82,7 +82,10 @@ pub async fn find(state: &AppState, visitor: &Visitor, per_kind: i64) -> PageRes
     let is_complete = all.freshen(CHECK_WAIT).await;
     let filter =
         if visitor.rights.sees_cell { ProblemFilter::TenantAndCell(tenant) } else { ProblemFilter::Tenant(tenant) };
-    let problems = all.list(filter, per_kind).await?;
+    let mut problems = all.list(filter, per_kind).await?;
+    if visitor.rights.sees_payloads {
+        all.add_errors(&mut problems).await?;
+    }
     Ok(Findings { omitted: omitted(&problems), problems, is_complete })
 }
 
@@ -98,6 +101,9 @@ pub async fn notes(
     let per_kind = if group.is_some() { ALL_MAX } else { NAMED_MAX };
     let mut problems = all.list(ProblemFilter::Queue(visitor.caller.tenant, queue), per_kind).await?;
     problems.retain(|problem| group.is_none() || problem.group.is_none() || problem.group.as_deref() == group);
+    if visitor.rights.sees_payloads {
+        all.add_errors(&mut problems).await?;
+    }
     let notes = html! {
         div #advice data-live {
             @if !is_complete { span data-soon {} }

@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::problems::ListedProblem;
 use crate::broker::inspect::groups::{CursorLag, CursorList, GroupTotals, PartitionStates};
 use crate::broker::problems::{Problem, ProblemFilter};
+use crate::http::authentication::payloads::SeesPayloads;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
@@ -187,13 +188,22 @@ const PROBLEMS_PER_KIND: i64 = 10_000;
 /// Problems by their queue and group.
 type ProblemIndex<'a> = HashMap<(Option<&'a str>, Option<&'a str>), Vec<&'a Problem>>;
 
-pub async fn all(state: AppState, caller: Caller, query: Query) -> ApiResult {
+pub async fn all(
+    state: AppState,
+    caller: Caller,
+    SeesPayloads(sees_payloads): SeesPayloads,
+    query: Query,
+) -> ApiResult {
     let totals = state.broker()?.group_list().totals(caller.tenant).await?;
     let with_consumers = query.boolean("consumers")? == Some(true);
     let problems = if with_consumers {
         let all = state.broker()?.problems();
         all.freshen(CHECK_WAIT).await;
-        all.list(ProblemFilter::Tenant(caller.tenant), PROBLEMS_PER_KIND).await?
+        let mut problems = all.list(ProblemFilter::Tenant(caller.tenant), PROBLEMS_PER_KIND).await?;
+        if sees_payloads {
+            all.add_errors(&mut problems).await?;
+        }
+        problems
     } else {
         Vec::new()
     };

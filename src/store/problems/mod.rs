@@ -1,6 +1,7 @@
 //! Stores the list of problems, which all brokers share (`docs/internals/decisions/administration.md`).
 
 pub mod checks;
+pub mod held_jobs;
 
 use chrono::{DateTime, Utc};
 use serde_json::{Value, json};

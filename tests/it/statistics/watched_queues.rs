@@ -101,7 +101,7 @@ async fn a_watched_queue_has_series_and_no_other_queue_has() {
     assert!(figure(&text, &of("regent_queue_oldest_pending_seconds", "")).unwrap() > 0.0);
     assert!(!text.contains(&plain), "a queue that is not watched is no label");
     assert!(others(&text) >= others_before + 6.0, "it counts among the others");
-    for metric in regent::metrics::ALL {
+    for metric in regent::metrics::ALL.iter().filter(|metric| metric.name != regent::metrics::HELD_JOB_FAILURES) {
         assert!(text.contains(&format!("# HELP {} ", metric.name)), "{}", metric.name);
     }
 }

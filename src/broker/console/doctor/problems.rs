@@ -13,7 +13,8 @@ pub type Diagnosis = (Finding, Option<Problem>);
 
 /// Returns the problems of all tenants, after a good finding for each subject that has none.
 pub(super) async fn findings(problems: &Problems, disk: Option<DiskSpace>) -> BrokerResult<Vec<Diagnosis>> {
-    let list = problems.list(ProblemFilter::All, PER_KIND).await?;
+    let mut list = problems.list(ProblemFilter::All, PER_KIND).await?;
+    problems.add_errors(&mut list).await?;
     let subjects = disk.map(|space| ("disk", space.summary())).into_iter().chain([
         ("growth", "no large queue grows without a bound".to_owned()),
         ("vacuum", problems.vacuum().summary()),
