@@ -2,7 +2,8 @@
 //! and brokers fail, pause and recover. The clients record every request and response. At the end the faults stop,
 //! every group consumes its backlog, and a checker compares the record with what is stored (invariants I1 to I13).
 //!
-//! `jobs` runs other clients and another checker under the same faults, for unordered queues.
+//! `jobs` runs other clients and another checker under the same faults, for unordered queues. `order` does so for
+//! order per key.
 //!
 //! - `REGENT_IT_SEED=<seed>` repeats one history, although its timing may differ.
 //! - `REGENT_IT_SECONDS=<n>` keeps the test running for that long.
@@ -17,6 +18,7 @@ mod jobs;
 mod judge;
 mod log;
 mod operator;
+mod order;
 mod plan;
 mod planted;
 mod stage;
@@ -117,6 +119,12 @@ async fn three_brokers_survive_kills_and_lost_notifications() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_brokers_keep_limits_priorities_and_the_order_of_waiting_jobs() {
     run_stages(THREE_BROKER_SEEDS, 1, jobs::run).await;
+}
+
+/// The seeds 1 and 2 have two brokers, and the first of them a database that may crash.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handlers_get_each_keys_events_in_order() {
+    run_stages(1, 2, order::run).await;
 }
 
 async fn run_stages(lowest_seed: u64, stages: u64, history: impl AsyncFn(&mut Stage, u64) -> Result<(), Broken>) {
