@@ -35,11 +35,11 @@ class Client:
     skips: tuple = ()
 
 
-def jwt(role):
+def jwt(role, **claims):
     def encode(data):
         return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
-    text = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, {"role": role}))
+    text = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, {"role": role, **claims}))
     return f"{text}.{encode(hmac.digest(JWT_SECRET.encode(), text.encode(), 'sha256'))}"
 
 
@@ -101,7 +101,7 @@ class Case:
         self.path = urllib.parse.quote(self.queue, safe="")
         # A job with this gate runs until the file exists.
         self.gate = str(self.folder / "gate")
-        self.processes, self.pushed = [], []
+        self.processes, self.pushed, self.environment = [], [], {}
 
     def request(self, method, path, body=None):
         for _ in range(30):
@@ -126,7 +126,9 @@ class Case:
 
     def spawn(self, command, stdin=""):
         variables = {**os.environ, "REGENT_URL": self.site.first.url, "REGENT_TOKEN": jwt("read-write"), "PYTHONUNBUFFERED": "1"}
-        variables["DATABASE_URL"] = self.site.database
+        # Otherwise each Python driver may have to compile all of its libraries again.
+        variables |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(self.site.dir / "pyc")}
+        variables |= {"DATABASE_URL": self.site.database, **self.environment}
         # All processes append to one file, which puts their events in order.
         with (self.folder / "out").open("a") as stdout, (self.folder / "err").open("a") as stderr:
             process = subprocess.Popen(command, cwd=self.folder, env=variables, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr)
@@ -171,10 +173,17 @@ class Case:
     def dead_letters(self):
         return {row["transactionId"]: row["errorMessage"] for row in self.request("GET", f"/dlq?queue={self.path}")["messages"]}
 
-    def forwarded(self, count):
-        messages, path = [], f"/pop/queue/{self.path}.next?autoAck=true"
-        wait_until("forwarded messages", lambda: messages.extend(self.request("GET", path).get("messages", [])) or len(messages) >= count)
+    def stored(self, count, suffix=""):
+        """Takes at least `count` messages from the queue, as a plain HTTP consumer."""
+        messages, path = [], f"/pop/queue/{self.path}{suffix}?autoAck=true&partitions=0"
+        wait_until("messages", lambda: messages.extend(self.request("GET", path).get("messages", [])) or len(messages) >= count)
         return messages
+
+    def forwarded(self, count):
+        return self.stored(count, ".next")
+
+    def runs_of(self, name, field):
+        return [event[field] for event in self.log() if event["event"] == "start" and event["id"] == name]
 
     def settle(self, runs=None, dead=(), may_repeat=()):
         """Checks that every job has ended or is a dead letter, and that it ran once unless `runs` or `may_repeat` says otherwise."""

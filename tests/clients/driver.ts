@@ -2,7 +2,8 @@
 import { rejects } from "node:assert/strict";
 import { existsSync, readFileSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { DeadLetter, Regent, RetryLater, type BatchJob, type Connection, type Job, type JobStatus, type QueueOptions } from "regent-client";
+import { DeadLetter, Regent, RetryLater } from "regent-client";
+import type { BatchJob, Connection, Job, JobStatus, MessageOptions, QueueOptions } from "regent-client";
 
 interface Task {
   gate?: string;
@@ -11,14 +12,38 @@ interface Task {
   fail?: string;
   act?: "crash" | "later" | "dead" | "forward" | "relay" | "subtask";
   sql?: string;
+  ack?: "commit" | "rollback" | "throw" | "late" | "late, ignored" | "alone";
+  deaf?: boolean;
   throws?: unknown[];
+  failsUntil?: string;
+}
+
+interface Item extends MessageOptions {
+  data?: unknown;
+  bytes?: string;
+  row?: string;
+  delay?: number;
+  wait?: boolean;
+  way?: "sql" | "schedule";
+  after?: string;
 }
 
 const order = JSON.parse(readFileSync(0, "utf8"));
-const regent = new Regent({ url: order.urls, token: () => order.token, timeoutMs: order.timeout * 1000 });
+const token = order.token ? () => (order.tokenFile ? readFileSync(order.tokenFile, "utf8") : order.token) : undefined;
+const { urls: url, headers, spoolOrdered } = order;
+const [ca, messageHeaders] = [order.ca && readFileSync(order.ca), () => order.messageHeaders];
+const regent = new Regent({ url, token, headers, spoolOrdered, ca, messageHeaders, timeoutMs: order.timeout * 1000 });
 const queue = regent.queue<Task>(order.queue);
 const emit = (event: string, fields = {}) => writeSync(1, `${JSON.stringify({ event, ...fields })}\n`);
 const seen = new Set<string>();
+const CAUSE = new Error("card declined");
+const ROLL_BACK = new Error("roll back");
+
+async function connect() {
+  const client = new (await import("pg")).default.Client(order.database);
+  await client.connect();
+  return client;
+}
 
 async function transaction(driver: string, body: (connection: Connection) => Promise<void>) {
   if (driver === "postgres") {
@@ -26,10 +51,10 @@ async function transaction(driver: string, body: (connection: Connection) => Pro
     await rejects(queue.push({}, { connection: sql }), /is a pool/);
     return sql.begin(body).finally(() => sql.end());
   }
-  const client = new (await import("pg")).default.Client(order.database);
-  await client.connect();
+  const client = await connect();
   try {
     await client.query("BEGIN");
+    if (order.setup) await client.query(order.setup);
     await body(client);
     await client.query("COMMIT");
   } finally {
@@ -37,26 +62,45 @@ async function transaction(driver: string, body: (connection: Connection) => Pro
   }
 }
 
+/** Rolls back without telling the worker, unless `commits`. */
+async function quietTransaction(driver: string, commits: boolean, body: (connection: Connection) => Promise<void>) {
+  try {
+    await transaction(driver, (connection) => body(connection).then(() => (commits ? undefined : Promise.reject(ROLL_BACK))));
+  } catch (error) {
+    if (error !== ROLL_BACK) throw error;
+  }
+}
+
+/** Pushes and acknowledges on a connection whose transaction has rolled back. */
+async function callLate(job: Job) {
+  const connection = await connect();
+  await connection.query("BEGIN; ROLLBACK");
+  await queue.push({}, { id: "late", connection }).catch(() => emit("refused", { id: job.id }));
+  await job.ack(connection).finally(() => connection.end());
+}
+
 /** A list is a group of errors, and a number the delay of a `RetryLater` in seconds. */
 function errorFrom(spec: unknown): Error {
   if (Array.isArray(spec)) return new AggregateError(spec.map(errorFrom));
-  if (spec === "dead" || spec === "error") return spec === "dead" ? new DeadLetter("hopeless") : new Error("broken");
+  if (spec === "dead" || spec === "error") return spec === "dead" ? new DeadLetter("hopeless") : new Error("broken", { cause: CAUSE });
   return spec === "whole" ? new RetryLater(600_000, { wholePartition: true }) : new RetryLater(1000 * Number(spec));
 }
 
 async function handle(job: Job<Task>) {
-  const { gate, seconds, throttledUntil, fail, act, sql } = job.data;
+  const { gate, seconds, throttledUntil, failsUntil, fail, act, sql, ack } = job.data;
   const first = !seen.has(job.id);
   const next = regent.queue(`${order.queue}.next`);
   seen.add(job.id);
-  const { id, partition, headers, data, deadLettersBefore } = job;
-  emit("start", { id, queue: job.queue, partition, headers, data, deadLettersBefore });
+  const { id, partition, headers, data, deadLettersBefore, attempt, failures, isLastAttempt } = job;
+  const counts = { deadLettersBefore, attempt, failures, isLastAttempt };
+  emit("start", { id, queue: job.queue, group: order.group ?? "g", partition, headers, data, ...counts });
   while (gate && !existsSync(gate)) {
-    if (job.signal.aborted) return emit("interrupted", { id: job.id });
+    if (job.signal.aborted && !job.data.deaf) return emit("interrupted", { id: job.id });
     await sleep(50);
   }
   if (seconds) await sleep(seconds * 1000);
   if (throttledUntil && !existsSync(throttledUntil)) throw new RetryLater(600_000, { wholePartition: true });
+  if (failsUntil && !existsSync(failsUntil)) throw new Error("broken");
   if (job.attempt <= (job.data.throws?.length ?? 0)) throw errorFrom(job.data.throws?.[job.attempt - 1]);
   if (act === "crash") process.kill(process.pid, "SIGKILL");
   if (act === "later" && first) throw new RetryLater(100);
@@ -66,7 +110,15 @@ async function handle(job: Job<Task>) {
   if (act === "relay") {
     await job.ackAndPush(next.message({}, { id: "plain", headers }), next.message({}, { id: "waits", headers, waitForEarlier: true }));
   }
-  if (sql) {
+  if (ack === "late" && first) await callLate(job);
+  if (ack === "late, ignored" && first) return callLate(job).catch(() => undefined);
+  if (sql && ack) {
+    const commits = !first || ack !== "rollback";
+    await quietTransaction(sql, commits, job.ack);
+    if (!commits) return;
+    emit("committed", { id });
+    if (ack === "throw") throw new Error("after the commit");
+  } else if (sql) {
     await transaction(sql, async (connection) => {
       await next.push({ text: "'\0é" }, { id: `${job.id}-${first ? "first" : "second"}`, headers: { by: "sql" }, connection });
       await job.ack(connection);
@@ -79,6 +131,56 @@ async function handle(job: Job<Task>) {
 
 async function handleBatch(jobs: BatchJob<Task>[]) {
   for (const job of jobs) await handle(job).catch(job.fail);
+}
+
+/** Treats the batch as one piece of work, which fails or commits as a whole. */
+async function handleWhole(jobs: BatchJob<Task>[]) {
+  const ids = jobs.map((job) => job.id);
+  emit("batch", { ids });
+  if (jobs.some((job) => job.data.act === "dead")) throw new DeadLetter("hopeless");
+  const alone = jobs.filter((job) => job.data.ack === "alone" && !seen.has(job.id));
+  for (const id of ids) seen.add(id);
+  if (alone.length > 0) return quietTransaction(order.sql, true, (connection) => regent.ackBatch(alone, connection));
+  const commits = !jobs.some((job) => job.data.ack === "rollback" && job.attempt === 1);
+  if (order.sql) await quietTransaction(order.sql, commits, (connection) => regent.ackBatch(jobs, connection));
+  if (commits) for (const id of ids) emit("end", { id });
+}
+
+/** Reports a payload of any type, and passes it on. */
+async function relay({ id, data, headers, ackAndPush }: Job) {
+  const content = data instanceof Uint8Array ? { bytes: Buffer.from(data).toString("hex") } : { row: String(Object(data).row) };
+  emit("received", { id, headers, content });
+  await ackAndPush(regent.queue(`${order.queue}.next`).message(data, { id, headers }));
+}
+
+async function pushItem({ data, bytes, row, delay, wait, way, after, ...others }: Item): Promise<string> {
+  const target = regent.queue(order.queue);
+  const payload = bytes === undefined ? (row ? { row: BigInt(row) } : data) : Uint8Array.from(Buffer.from(bytes, "hex"));
+  const options = { ...others, delayMs: delay && delay * 1000, waitForEarlier: wait };
+  if (after) emit("pushing", { id: others.id });
+  if (!way) return (await target.push(payload, options)).status;
+  if (way === "schedule") return target.schedule("yearly", "0 0 29 2 *", payload).then(() => "queued");
+  await quietTransaction(order.sql, !order.setup, async (connection) => void (await target.push(payload, { ...options, connection })));
+  return "staged";
+}
+
+async function pushAll(items: Item[]) {
+  const pushes = [];
+  for (const item of items) {
+    while (item.after && !existsSync(item.after)) await sleep(20);
+    pushes.push(pushItem(item).then((status) => ({ status }), ({ name, message }) => ({ status: name, message })));
+  }
+  for (const outcome of await Promise.all(pushes)) emit("pushed", outcome);
+}
+
+async function work() {
+  const { group = "g", start, concurrency, lease: leaseSeconds, shutdown: shutdownSeconds, untilEmpty, maxDeliveries, size } = order;
+  const source = order.namespace ? regent.namespace<Task>(order.namespace) : queue;
+  const retryLimit = order.retryLimit === "unlimited" ? Infinity : order.retryLimit;
+  const retryDelaysMs = order.retryDelays?.map((seconds: number) => seconds * 1000);
+  const options = { group, start, concurrency, leaseSeconds, shutdownSeconds, untilEmpty, retryLimit, retryDelaysMs, maxDeliveries };
+  if (!size) return source.work(handle, options);
+  return source.workBatch(order.whole ? handleWhole : handleBatch, { ...options, size, waitMs: (order.wait ?? 0) * 1000 });
 }
 
 function summary({ id, groups, deliverAt, isStaged }: JobStatus) {
@@ -98,11 +200,10 @@ async function pushFollowUps() {
 
 try {
   if (order.command === "work") {
-    const { concurrency, lease: leaseSeconds, shutdown: shutdownSeconds, untilEmpty } = order;
-    const source = order.namespace ? regent.namespace<Task>(order.namespace) : queue;
-    const options = { group: "g", concurrency, leaseSeconds, shutdownSeconds, untilEmpty };
-    if (order.size) await source.workBatch(handleBatch, { ...options, size: order.size, waitMs: (order.wait ?? 0) * 1000 });
-    else await source.work(handle, options);
+    const reason = await work();
+    if (order.untilEmpty) emit("drained", { reason });
+  } else if (order.command === "relay") {
+    await regent.queue(order.queue).work(relay, { group: "g", concurrency: 10 });
   } else if (order.command === "work_on_two") {
     const queues = [queue, regent.queue<Task>(`${order.queue}.next`)];
     await regent.work(queues.map((one) => one.worker(handle, { group: "g", leaseSeconds: order.lease })));
@@ -116,11 +217,8 @@ try {
   } else if (order.command === "follow_ups") {
     await pushFollowUps();
   } else if (order.command === "push") {
-    const items: { data: Task; delay?: number; wait?: boolean }[] = order.items;
-    const pushes = items.map(({ data, delay, wait, ...options }) =>
-      queue.push(data, { ...options, delayMs: delay && delay * 1000, waitForEarlier: wait }),
-    );
-    for (const one of await Promise.allSettled(pushes)) emit("pushed", { status: "value" in one ? one.value.status : one.reason.name });
+    await pushAll(order.items);
+    while (order.until && !existsSync(order.until)) await sleep(20);
   } else {
     await queue.declare({ retryDelay: "2s" });
     for (const name of ["yearly", "yearly", "dropped"]) await queue.schedule(name, "0 0 29 2 *", {}, { timeZone: "Europe/Paris" });

@@ -34,7 +34,7 @@ LACKS = {
     "whole partitions": "postponed_partition postponed_in_namespace postponed_in_batch many_postponed failed_pause dots_in_a_partition",
     "schedules": "ways_to_wait",
     "status": "job_status",
-    "ackAndPush": "",
+    "keys": "",
 }
 
 

@@ -172,9 +172,7 @@ def follow_up(case):
 def ways_to_wait(case):
     """Every way to push can make a job wait"""
     case.exits(case.drive("follow_ups", sql=case.client.sql_drivers[0]))
-    messages, path = [], f"/pop/queue/{case.path}?autoAck=true"
-    wait_until("five messages", lambda: messages.extend(case.request("GET", path).get("messages", [])) or len(messages) >= 5)
-    stored = {one["transactionId"]: one.get("headers") for one in messages}
+    stored = {one["transactionId"]: one.get("headers") for one in case.stored(5)}
     expect("headers", stored, dict.fromkeys(("push", "many", "delayed", "keyed", "sql"), WAIT))
     expect("the schedule's headers", case.request("GET", f"/timers/{case.path}/yearly").get("headers"), WAIT)
 
@@ -197,13 +195,13 @@ def old_broker(case):
     declare(case, {queue: {"ordered": case.ordered, "retryLimit": 0, "maxDeliveries": 1}})
     push_to(case, queue, dict.fromkeys(names, {}))
     sources = [{"queue": queue}] if "namespaces" in case.client.lacks else [{"queue": queue}, {"namespace": case.queue}]
-    # The responses of 0.6.0, and those of the releases before it.
-    for missing in (["retryLimit", "priority"], ["retryLimit", "priority", "ordered", "queue", "offset", "attempt", "failures"]):
+    # The responses of 0.7.0, and those of the first releases.
+    for missing in (["leaseSeconds"], ["retryLimit", "priority", "ordered", "queue", "offset", "attempt", "failures"]):
         for source in sources:
             gateway = Gateway(case.site.first.port)
             gateway.faults["pop"].append(without(*missing))
-            case.exits(case.worker(urls=[gateway.url], **source), 1)
-    expect("errors", ["needs Regent 0.7.0 or newer" in text for text in case.events("error", "message")], [True] * 2 * len(sources))
+            case.exits(case.worker(urls=[gateway.url], lease=None, **source), 1)
+    expect("errors", ["needs Regent 0.8.0 or newer" in text for text in case.events("error", "message")], [True] * 2 * len(sources))
     expect("started jobs", case.events("start"), [])
     case.worker(**sources[-1])
     case.wait_for("end", names)

@@ -4,7 +4,7 @@ import itertools
 import signal
 import time
 
-from case import expect, jwt, wait_until
+from case import LONG_LEASE, expect, jwt, wait_until
 from gateway import Gateway, lose_request, lose_response, respond, unavailable
 
 SHORT_LEASE = 4
@@ -49,6 +49,14 @@ def declarations(case):
     expect("warnings", case.output("err") if "Unclosed" in case.output("err") else "", "")
 
 
+def ineffective_options(case):
+    """A declaration is refused if an option would have no effect, and the broker's warnings are logged"""
+    case.exits(case.drive("configure", queues={case.queue: {"retryBackoff": 2}}), 1)
+    expect("the error names the cause", "no effect until you set retryDelay" in case.events("error", "message")[0], True)
+    case.exits(case.drive("configure", queues={case.queue: {"retentionSeconds": "8d", "retentionEnabled": False}}))
+    expect("the warning", "no effect until you set retentionEnabled" in case.output("err"), True)
+
+
 def failures(case):
     """A failure, a later retry, a dead letter and a refused transaction affect only their own job"""
     case.declare(retryLimit=1)
@@ -58,9 +66,8 @@ def failures(case):
     case.worker()
     case.wait_for("end", ["a3", "a19", "b15", "b19"])
     errors, runs = {"a9": "out of paper", "b4": "out of paper", "b12": "hopeless"}, {"a3": 2, "a9": 2, "b4": 3}
-    if "ackAndPush" not in case.client.lacks:
-        case.push({"c": {"act": "forward"}})
-        errors["c"], runs["c"] = "TransactionError", 2
+    case.push({"c": {"act": "forward"}})
+    errors["c"], runs["c"] = "duplicate", 2
     case.open_gate()
     case.settle(runs, dead=errors)
     expect("wrong errors", [text for name, text in case.dead_letters().items() if errors[name] not in text], [])
@@ -181,14 +188,14 @@ def killed(case):
     case.settle({"a-slow": 2})
 
 
-def crashing_job(case):
-    """A job that crashes its workers becomes a dead letter, and its neighbours complete"""
-    case.declare(maxDeliveries=2)
+def crashing_job(case, queue_limit=2, **options):
+    """A job that crashes its workers becomes a dead letter at the queue's limit, and its neighbours complete"""
+    case.declare(maxDeliveries=queue_limit)
     case.push({"a-crash": {"act": "crash"}})
     for _ in range(2):
-        case.exits(case.worker(lease=SHORT_LEASE), -signal.SIGKILL)
+        case.exits(case.worker(lease=SHORT_LEASE, **options), -signal.SIGKILL)
     case.push(quick("a", 5))
-    case.worker()
+    case.worker(**options)
     case.settle({"a-crash": 2}, dead=["a-crash"])
 
 
@@ -225,23 +232,47 @@ def refusals(case):
     expect("statuses in the messages", [f"HTTP {status}" in case.output("err") for status in (401, 403, 413)], [True] * 3)
 
 
+def push_without_database(case):
+    """Returns a producer that is still retrying, if the queue is ordered."""
+    gateway, item = Gateway(case.site.first.port), {"data": {}, "id": "d-down", "partition": "d"}
+    case.pushed.append("d-down")
+    if not case.ordered:
+        expect("push to the spool", case.produce([item]), ["buffered"])
+        return None
+    expect("push that allows the spool", case.produce([{"data": {}, "id": "s", "partition": "s"}], spoolOrdered=True), ["buffered"])
+    case.pushed.append("s")
+    producer = case.drive("push", items=[item], urls=[gateway.url], timeout=LONG_LEASE)
+    wait_until("a refusal", lambda: any(push.status for push in gateway.seen("push")))
+    return producer
+
+
 def restarts(case):
-    """Jobs that end while the broker or the database is down are acknowledged afterwards, and a push fails over"""
+    """Jobs that end in an outage are acknowledged afterwards, and a push fails over, or waits for the database to keep its order"""
     site = case.site
     worker = case.worker(concurrency=1, urls=[site.second.url])
-    for name, stop, start in (("b", site.second.kill, site.second.start), ("d", site.stop_database, site.restart_database)):
+
+    def end_job_after(stop, name):
         case.gate += name
         case.push({name: {"gate": case.gate}})
         case.wait_for("start", [name])
         site.together(stop)
         case.open_gate()
         case.wait_for("end", [name])
-        urls = [site.second.url, site.first.url]
-        result = case.produce([{"data": {}, "id": f"{name}-down", "partition": name}], urls=urls)
-        expect("push during the outage", result[0] in (["buffered"] if name == "d" else ["queued", "buffered"]), True)
-        case.pushed.append(f"{name}-down")
-        site.together(start)
-        case.settle()
+
+    end_job_after(site.second.kill, "b")
+    [status] = case.produce([{"data": {}, "id": "b-down", "partition": "b"}], urls=[site.second.url, site.first.url])
+    expect(f"push with {status}", status == "queued" or (status == "buffered" and not case.ordered), True)
+    case.pushed.append("b-down")
+    site.together(site.second.start)
+    case.settle()
+
+    end_job_after(site.stop_database, "d")
+    producer = push_without_database(case)
+    site.together(site.restart_database)
+    if producer:
+        case.exits(producer)
+        expect("push that has waited", case.events("pushed", "status")[-1], "queued")
+    case.settle()
     case.stop(worker)
 
 
@@ -249,7 +280,7 @@ ON_BOTH_KINDS = (slow_jobs, killed, crashing_job, sigterm, two_brokers, failures
 # Pairs of a scenario and whether its queue is ordered. The slowest come first.
 BASICS = [
     *itertools.product(ON_BOTH_KINDS, (True, False)),
-    *((scenario, True) for scenario in (slow_broker, lost_lease, pushes, push_faults, declarations, refusals)),
+    *((scenario, True) for scenario in (slow_broker, lost_lease, pushes, push_faults, declarations, ineffective_options, refusals)),
     (empty_pops, True),
     (failed_subtask, False),
 ]

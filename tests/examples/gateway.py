@@ -8,6 +8,7 @@ import json
 import sys
 import threading
 import time
+from collections.abc import Iterable
 
 
 @dataclasses.dataclass
@@ -20,6 +21,18 @@ class Exchange:
     status: int = 0
     retry_after: int = 0
     ended: float = 0
+    query: str = ""
+
+
+@dataclasses.dataclass
+class Pieces:
+    """A body that is sent piece by piece. If the pieces fall short of `size`, the connection is closed."""
+
+    size: int
+    pieces: Iterable[bytes]
+
+    def __len__(self) -> int:
+        return self.size
 
 
 def send(port, method, path, body, token):
@@ -53,12 +66,16 @@ def respond(status, body):
 class Gateway(http.server.ThreadingHTTPServer):
     """Adds `token` to requests that have none. The route of a request is push, pop, ack or lease."""
 
-    def __init__(self, broker_port, token=None):
+    def __init__(self, broker_port, token=None, tls=None):
         super().__init__(("127.0.0.1", 0), Handler)
         self.broker_port, self.token = broker_port, token
-        self.url = f"http://127.0.0.1:{self.server_port}"
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
         self.faults = collections.defaultdict(list)
         self.exchanges = []
+        # A larger request is refused without being read, as many proxies do.
+        self.body_bytes_max = sys.maxsize
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def handle_error(self, request, client_address):
@@ -73,11 +90,21 @@ class Gateway(http.server.ThreadingHTTPServer):
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
+    def is_too_large(self):
+        return int(self.headers.get("Content-Length", 0)) > self.server.body_bytes_max
+
+    def handle_expect_100(self):
+        return self.is_too_large() or super().handle_expect_100()
+
     def do_POST(self):
         gateway = self.server
+        if self.is_too_large():
+            self.send_error(413)
+            return
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         route = self.path.partition("?")[0].split("/")[3]
         exchange = Exchange(route, self.headers["Authorization"], json.loads(body or "null"), time.monotonic())
+        exchange.query = self.path.partition("?")[2]
         gateway.exchanges.append(exchange)
 
         def forward():
@@ -97,7 +124,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(content)))
         self.end_headers()
-        self.wfile.write(content)
+        pieces = content.pieces if isinstance(content, Pieces) else [content]
+        if sum(map(self.wfile.write, pieces)) < len(content):
+            self.close_connection = True
 
     do_GET = do_POST
 

@@ -73,18 +73,6 @@ describe("the network", { concurrency: true }, () => {
     assert.ok(s.requests.some(({ clientPort }) => clientPort === deadPort));
   });
 
-  scenario("a push that gives up fails those that wait behind it, so that their repetitions keep the order", async (s) => {
-    const calls = [];
-    await s.proxy(() => s.requests.length === 1 && calls.push(s.queue.push(2)) && BUSY);
-    await assert.rejects(s.queue.push(1), { name: "UnavailableError" });
-    assert.deepEqual(await outcomes(calls), ["UnavailableError"]);
-    await Promise.all([s.queue.push(1), s.queue.push(2)]);
-    assert.deepEqual(
-      (await s.receive(2)).map((job) => job.data),
-      [1, 2],
-    );
-  });
-
   scenario("an outage during the search for a refused push fails the rest of the request", async (s) => {
     await s.proxy(() => [[413, ""], undefined, [413, ""], BUSY][s.requests.length - 1]);
     const calls = [1, 2, 3, 4].map((data) => s.queue.push(data));
@@ -151,10 +139,5 @@ describe("the network", { concurrency: true }, () => {
       await s.queue.push("é");
     }
     assert.equal((await s.receive(4))[0].data, "é");
-  });
-
-  scenario("options that defeat each other are logged", async (s) => {
-    await s.queue.declare({ delayedProcessing: 20, maxWaitTimeSeconds: 10 });
-    assert.equal(s.warned(/before they are delivered/), 1);
   });
 });

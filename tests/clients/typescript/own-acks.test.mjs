@@ -40,12 +40,6 @@ describe("acks from SQL", { concurrency: true }, () => {
     assert.deepEqual([s.warned(/failed|rejected/), s.seen("pop").filter((pop) => pop.status === 200).length], [0, 1]);
   });
 
-  onBothKinds("a job whose ack failed is not completed, even if the handler swallows the error", async (s) => {
-    await s.push("a");
-    s.work((job) => transaction((client) => client.query("SELECT 1 / 0").catch(() => job.ack(client))).catch(() => {}));
-    await s.settle({ a: /did not commit.*transaction is aborted/ });
-  });
-
   scenario("the later jobs of a batch do not complete those whose acks were rolled back", async (s) => {
     const batches = [];
     await s.push("a1", "a2", "a3");

@@ -4,10 +4,9 @@ import http from "node:http";
 import { buffer } from "node:stream/consumers";
 import { describe } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { admin, onBothKinds, scenario } from "./scenario.mjs";
+import { admin, scenario } from "./scenario.mjs";
 
 const WAIT_MS = 600_000;
-const namedLeases = (s) => s.seen("lease").flatMap(({ path, body }) => [path.split("/")[4], ...(body.otherLeaseIds ?? [])]);
 
 /** Connects through a proxy, and lets `carry` write the body of the first pop that has jobs. */
 async function slowLink(s, carry, options) {
@@ -49,26 +48,5 @@ describe("a slow link", { concurrency: true }, () => {
     s.workBatch((jobs) => sizes.push(jobs.length), { size: 30, waitMs: WAIT_MS });
     await s.settle();
     assert.deepEqual(sizes, [20, 30]);
-  });
-});
-
-describe("a batch that waits", { concurrency: true }, () => {
-  /** Fills a batch with one pop for each job, and completes it after their leases would have expired. */
-  async function collect(s, count) {
-    const batches = [];
-    s.workBatch((jobs) => batches.push(jobs.map((job) => job.attempt)), { size: count + 1, waitMs: WAIT_MS, leaseSeconds: 6 });
-    for (let index = 0; index <= count; index++) {
-      await s.until(() => s.seen("pop").filter((pop) => pop.status === 200).length >= index);
-      if (index === count) await s.until(() => namedLeases(s).filter((id) => id === namedLeases(s)[0]).length > 4);
-      await admin.queue(s.name).push(index, { partition: index });
-    }
-    await s.settle();
-    assert.deepEqual([batches, s.warnings], [[Array(count + 1).fill(1)], []]);
-  }
-
-  onBothKinds("its leases share their renewals", async (s) => {
-    await s.proxy();
-    await collect(s, 30);
-    assert.ok(3 * s.seen("lease").length < namedLeases(s).length, `${s.seen("lease").length} requests`);
   });
 });

@@ -49,25 +49,6 @@ describe("time", { concurrency: true }, () => {
     assert.deepEqual(child.lines, ["a"]);
   });
 
-  onBothKinds("after a lost lease, a worker waits for its own handler, and runs other jobs meanwhile", async (s) => {
-    const events = [];
-    await s.proxy(({ route }) => route === "lease" && events.length === 1 && [502, ""]);
-    await s.push("a");
-    const handler = async (job) => {
-      if (events.push(job.id) > 1) return;
-      await aborted(job);
-      events.push("lost");
-      await s.until(() => s.seen("pop").length > 2);
-      await s.push("b");
-      await s.until(() => events.includes("b"));
-      events.push("ended");
-    };
-    s.work(handler, { concurrency: 2, leaseSeconds: 4 });
-    await s.until(() => events.length >= 5);
-    await s.settle();
-    assert.deepEqual(events.slice(0, 5), ["a", "lost", "b", "ended", "a"]);
-  });
-
   scenario("a second Ctrl-C ends the process", async (s) => {
     await s.push("a");
     const child = s.spawn(`await queue.work(() => new Promise(() => console.log("started")), { shutdownSeconds: ${LONG_SECONDS} })`);

@@ -3,10 +3,13 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
+	"net/http"
 	"os"
 	"os/signal"
 	"sync"
@@ -17,21 +20,19 @@ import (
 )
 
 var order struct {
-	Command, Queue, Token, Database, Path string
-	URLs                                  []string
-	Timeout, Lease, Shutdown, Wait        float64
-	Concurrency, Size                     int
-	Queues                                map[string]map[string]any
-	Items                                 []struct {
-		Data          json.RawMessage
-		ID, Partition string
-		Headers       map[string]string
-		Delay         float64
-		Wait          bool
-	}
-	// These are for the ledger.
-	Group, SQL, Until string
-	Devices           int
+	Command, Queue, Token, Database, Path          string
+	URLs                                           []string
+	Timeout, Lease, Shutdown, Wait                 float64
+	Concurrency, Size                              int
+	Queues                                         map[string]map[string]any
+	Items                                          []item
+	TokenFile, CA, Group, Start, SQL, Setup, Until string
+	Headers, MessageHeaders                        map[string]string
+	SpoolOrdered, UntilEmpty, Whole                bool
+	RetryLimit                                     any
+	RetryDelays                                    []float64
+	MaxDeliveries                                  *int
+	Devices                                        int
 }
 
 var client *regent.Client
@@ -76,16 +77,40 @@ func errorName(err error) string {
 }
 
 var commands = map[string]func(context.Context) error{
-	"work": func(ctx context.Context) error { return work(ctx, order.Queue) }, "work_on_two": workOnTwo,
-	"push": push, "configure": configure, "declare": declare, "ledger_push": ledgerPush, "ledger_work": ledgerWork,
+	"work": workOnOne, "work_on_two": workOnTwo,
+	"relay": relay, "push": push, "configure": configure, "declare": declare, "ledger_push": ledgerPush, "ledger_work": ledgerWork,
+}
+
+func config() *regent.Config {
+	config := &regent.Config{URLs: order.URLs, Timeout: seconds(order.Timeout), SpoolOrdered: order.SpoolOrdered, Header: http.Header{}}
+	for name, value := range order.Headers {
+		config.Header.Set(name, value)
+	}
+	config.MessageHeaders = func(context.Context) map[string]string { return order.MessageHeaders }
+	if order.CA != "" {
+		certificate, err := os.ReadFile(order.CA)
+		check(err)
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		config.TLS.RootCAs.AppendCertsFromPEM(certificate)
+	}
+	if order.TokenFile == "" {
+		config.Token = order.Token
+		return config
+	}
+	config.TokenFunc = func(context.Context) (string, error) {
+		token, err := os.ReadFile(order.TokenFile)
+		return string(token), err
+	}
+	return config
 }
 
 func main() {
+	order.Group = "g"
 	check(json.NewDecoder(os.Stdin).Decode(&order))
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	var err error
-	client, err = regent.NewClient(&regent.Config{URLs: order.URLs, Token: order.Token, Timeout: seconds(order.Timeout)})
+	client, err = regent.NewClient(config())
 	check(err)
 	command := commands[order.Command]
 	if command == nil {
@@ -97,14 +122,48 @@ func main() {
 	}
 }
 
-func work(ctx context.Context, name string) error {
-	queue := regent.NewQueue[task](client, name)
+func workOptions() *regent.WorkOptions {
 	options := &regent.WorkOptions{
-		Group: "g", Concurrency: order.Concurrency, Lease: seconds(order.Lease), ShutdownTimeout: seconds(order.Shutdown),
-		BatchSize: order.Size, BatchWait: seconds(order.Wait),
+		Group: order.Group, Concurrency: order.Concurrency, Lease: seconds(order.Lease), ShutdownTimeout: seconds(order.Shutdown),
+		BatchSize: order.Size, BatchWait: seconds(order.Wait), UntilEmpty: order.UntilEmpty, MaxDeliveries: order.MaxDeliveries,
 	}
+	switch order.Start {
+	case "all":
+		options.Start = regent.StartAll
+	case "new":
+		options.Start = regent.StartNew
+	}
+	switch limit := order.RetryLimit.(type) {
+	case float64:
+		options.RetryLimit = new(int(limit))
+	case string:
+		options.RetryLimit = new(regent.Unlimited)
+	}
+	for _, delay := range order.RetryDelays {
+		options.RetryDelays = append(options.RetryDelays, seconds(delay))
+	}
+	return options
+}
+
+func workOnOne(ctx context.Context) error {
+	err := work(ctx, order.Queue)
+	if errors.Is(err, regent.ErrJobsPending) {
+		emit("drained", fields{"reason": "pending"})
+		return nil
+	}
+	if err == nil && order.UntilEmpty {
+		emit("drained", fields{"reason": "empty"})
+	}
+	return err
+}
+
+func work(ctx context.Context, name string) error {
+	queue, options := regent.NewQueue[task](client, name), workOptions()
 	if order.Size == 0 {
 		return queue.Work(ctx, handle, options)
+	}
+	if order.Whole {
+		return queue.WorkBatch(ctx, handleWhole, options)
 	}
 	return queue.WorkBatch(ctx, func(ctx context.Context, jobs []*regent.Job[task]) error {
 		for _, job := range jobs {
@@ -119,30 +178,6 @@ func workOnTwo(ctx context.Context) error {
 	defer other.Wait()
 	other.Go(func() { check(work(ctx, order.Queue+".next")) })
 	return work(ctx, order.Queue)
-}
-
-func push(ctx context.Context) error {
-	queue := regent.NewQueue[json.RawMessage](client, order.Queue)
-	var pushes []*regent.Pending
-	for _, item := range order.Items {
-		options := regent.PushOptions{ID: item.ID, Partition: item.Partition, Headers: item.Headers, Delay: seconds(item.Delay)}
-		if item.Wait {
-			options.Headers = waiting(item.Headers)
-		}
-		pending, err := queue.PushAsync(ctx, item.Data, &options)
-		if err != nil {
-			return err
-		}
-		pushes = append(pushes, pending)
-	}
-	for _, pending := range pushes {
-		if result, err := pending.Wait(ctx); err != nil {
-			emit("pushed", fields{"status": errorName(err)})
-		} else {
-			emit("pushed", fields{"status": result.Status})
-		}
-	}
-	return nil
 }
 
 func configure(ctx context.Context) error {
