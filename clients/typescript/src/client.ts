@@ -50,8 +50,9 @@ export class Regent {
     if (typeof options !== "object") throw new TypeError("pass the broker's address as new Regent({ url })");
     checkOptions("new Regent", options, CLIENT_OPTIONS);
     const log = new Log(options.logger ?? STANDARD_ERROR);
-    const receipts = new Receipts(log, flag("requireTransaction", options.requireTransaction), new ClientTenant(options));
-    this.#services = { http: new Http(options, log), receipts };
+    const http = new Http(options, log);
+    const receipts = new Receipts(log, flag("requireTransaction", options.requireTransaction), new ClientTenant(options, http));
+    this.#services = { http, receipts };
     this.#outbox = new Outbox(this.#services, flag("spoolOrdered", options.spoolOrdered) ?? false, options.messageHeaders);
     outboxes.set(this, this.#outbox);
   }

@@ -122,9 +122,10 @@ export class Http {
     }
   }
 
-  /** A token function that has worked before may soon replace an expired token. */
+  /** A function that has worked before may soon replace an expired token. */
   #isStaleToken(error: unknown): error is AuthError {
-    return error instanceof AuthError && error.status === 401 && this.#hasSucceeded && typeof this.#options.token === "function";
+    const isRenewed = typeof this.#options.token === "function" || mayAddToken(this.#options);
+    return error instanceof AuthError && error.status === 401 && this.#hasSucceeded && isRenewed;
   }
 
   async #attempt(
@@ -168,6 +169,11 @@ export function tokenOf({ token, headers }: Pick<HttpOptions, "token" | "headers
   if (token !== undefined) return token;
   const { authorization } = checkedHeaders(headers);
   return authorization ? /^Bearer +(.+)/i.exec(authorization)?.[1] : process.env.REGENT_TOKEN;
+}
+
+/** Whether the application's `fetch` may add a token that the client cannot see. */
+export function mayAddToken(options: HttpOptions): boolean {
+  return Boolean(options.fetch) && !tokenOf(options);
 }
 
 /** Leaves time for several more attempts. */

@@ -1,5 +1,6 @@
 // Tells PostgreSQL for which tenant the client acts, so that it can refuse a connection of another one.
-import { tokenOf, type HttpOptions } from "./http.js";
+import { mayAddToken, tokenOf, type Http, type HttpOptions } from "./http.js";
+import { hasField } from "./responses.js";
 
 const HEADER = "x-queen-tenant";
 const UUID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
@@ -12,19 +13,35 @@ export class ClientTenant {
   #token: string | undefined;
 
   /** These include the credentials, which must not appear when an application logs a queue. */
-  readonly #options: Pick<HttpOptions, "headers" | "token">;
+  readonly #options: HttpOptions;
+  readonly #http: Http;
+  /** The tenant that the broker has named, or null before it is asked. */
+  #reported: Description | Promise<Description> | null = null;
 
-  constructor(options: Pick<HttpOptions, "headers" | "token">) {
+  constructor(options: HttpOptions, http: Http) {
     this.#options = options;
+    this.#http = http;
   }
 
-  /** Returns a promise only until an asynchronous token function has succeeded. */
+  /** Returns a promise only until an asynchronous token function has succeeded, or the broker has named the tenant. */
   describe(): Description | Promise<Description> {
     const token = tokenOf(this.#options);
+    if (mayAddToken(this.#options) && !this.#describe(undefined)) return this.#reported === null ? this.#ask() : this.#reported;
     if (typeof token !== "function") return this.#describe(token);
     const given = this.#token ?? token();
     const keep = (text: string) => this.#describe((this.#token = text));
     return typeof given === "string" ? keep(given) : Promise.resolve(given).then(keep);
+  }
+
+  #ask(): Promise<Description> {
+    const asked = this.#http.send<{ tenant?: string }>("GET", "/auth/me", undefined, { accepts: hasField("multiTenant") });
+    return (this.#reported = asked.then(
+      ({ tenant = "" }) => (this.#reported = UUID.test(tenant) ? JSON.stringify({ tenant }) : undefined),
+      (error: unknown) => {
+        this.#reported = null;
+        throw error;
+      },
+    ));
   }
 
   #describe(token: string | undefined): Description {

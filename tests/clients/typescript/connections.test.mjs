@@ -104,6 +104,7 @@ describe("tenants", { concurrency: true }, () => {
   const ways = {
     header: (tenant) => ({ headers: { "X-Queen-Tenant": tenant } }),
     "header with a token": (tenant) => ({ headers: { Authorization: `Bearer ${token(tenant)}` } }),
+    "token that fetch adds": (tenant) => ({ token: "", fetch: async () => Response.json({ tenant, multiTenant: true }) }),
     token: (tenant) => ({ token: token(tenant) }),
     "token function": (tenant) => ({ token: () => token(tenant) }),
     "asynchronous token function": (tenant) => ({ token: async () => token(tenant) }),

@@ -4,7 +4,7 @@ import { Agent } from "node:https";
 import { describe } from "node:test";
 import { setDefaultCACertificates } from "node:tls";
 import { inspect } from "node:util";
-import { never, scenario } from "./scenario.mjs";
+import { never, scenario, transaction } from "./scenario.mjs";
 
 const PAGES = [
   [404, "404 page not found"],
@@ -102,6 +102,18 @@ describe("the network", { concurrency: true }, () => {
     await s.push("a");
     await new Promise((resolve, reject) => s.work(resolve).catch(reject));
     assert.deepEqual(statuses, []);
+  });
+
+  scenario("a token that fetch adds may be stale for a moment, and allows a push in a transaction", async (s) => {
+    const stale = [];
+    const authorize = (init) => ({ ...init, headers: { authorization: `Bearer ${stale.pop() ?? process.env.REGENT_TOKEN}` } });
+    s.connect({ token: "", fetch: (url, init) => fetch(url, authorize(init)) });
+    await transaction((connection) => s.queue.push(1, { connection }));
+    let runs = 0;
+    s.work(() => stale.push("expired", "expired") && runs++);
+    await s.until(() => runs > 0);
+    await s.settle();
+    assert.equal(runs, 1);
   });
 
   scenario("a token function that hangs does not hang a push", async (s) => {
