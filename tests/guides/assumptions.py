@@ -56,11 +56,6 @@ ASSUMPTIONS = {
         before=f"{PUSH_ORDER}; regent context set production --url localhost:6633", after=ORDER_HAS_ARRIVED
     ),
     "docs/reference/export-format.md": Assumptions(before=f"{PUSH_ORDER}; regent export orders --output orders.jsonl"),
-    "docs/start/from-queen-mq.md": Assumptions(
-        replacements=(("queen:6632", "localhost:6632"), ("regent:6632", "localhost:6633")),
-        before=f"regent queue orders --create; curl 'localhost:6632/api/v1/pop/queue/orders?consumerGroup=billing'; {PUSH_ORDER}",
-        after=ORDER_HAS_ARRIVED,
-    ),
     "docs/guides/jobs.md": Assumptions(after="curl localhost:6632/api/v1/resources/queues/images | jq -e '.options.ordered == false'"),
     "docs/operate/moving.md": Assumptions(
         flags=TENANCY,
