@@ -1,4 +1,4 @@
-"""Runs the guides' TypeScript and Python examples with the packaged clients.
+"""Runs the guides' TypeScript, Python and Go examples with the packaged clients.
 
 The blocks under a page's title are its setup. Each later section is one program, which begins with that setup. A comment
 `Prints: TEXT` names a line of its output. A worker that would run until Ctrl-C is stopped once all those lines have appeared in order.
@@ -13,11 +13,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import go_client
 import packages
 import pages
 from broker import Broker
 
-LANGUAGES = ("ts", "python")
+# What a page's setup has if each section completes it to a program. Other tests run the pages whose blocks form one program.
+SETUPS = {"ts": "regent-client", "python": "regent_client", "go": "func main()"}
+# The guides leave these imports to the reader's editor, because Go refuses one that an example does not use.
+GO_PACKAGES = ("errors", "fmt", "strings", "time")
 TIMEOUT_SECONDS = 120
 PRINTS = re.compile(r"(?://|#) Prints: (.*)")
 
@@ -28,7 +32,7 @@ class Program(NamedTuple):
     text: str
 
     def runs_until_stopped(self) -> bool:
-        return len(re.findall(r"\.work\w*\(", self.text)) > len(re.findall("untilEmpty|until_empty", self.text))
+        return len(re.findall(r"(?i)\.work\w*\(", self.text)) > len(re.findall("(?i)until_?empty", self.text))
 
 
 def sections(page: str, language: str) -> dict[str, str]:
@@ -43,28 +47,60 @@ def sections(page: str, language: str) -> dict[str, str]:
 
 def programs(page: str, language: str) -> Iterator[Program]:
     (_, setup), *others = sections(page, language).items()
-    if re.search("regent[-_]client", setup):
+    if SETUPS[language] in setup:
         for number, (heading, text) in enumerate(others):
             yield Program(re.sub(r"\W", "_", f"{page}_{number}"), heading, setup + text)
 
 
-def install(chosen: list[str]) -> dict[str, list[Path | str]]:
-    """Installs the clients, and compiles the pages' TypeScript with strict types. Returns the interpreter of each language."""
+def install_typescript(chosen: list[Program]) -> list[Path | str]:
+    """Compiles the programs with strict types."""
     home = packages.node_project("pg@8", "@types/pg@8")
     for folder in ("src", "dist"):
         shutil.rmtree(home / folder, ignore_errors=True)
     (home / "src").mkdir()
-    for page in chosen:
-        for program in programs(page, "ts"):
-            (home / f"src/{program.name}.ts").write_text(program.text)
+    for program in chosen:
+        (home / f"src/{program.name}.ts").write_text(program.text)
     # A section need not use everything in the setup.
     packages.call("npm", "run", "build", "--", "--noUnusedLocals", "false", cwd=home)
-    return {"ts": ["node", home / "dist"], "python": [packages.python("psycopg[binary]==3.3.11", "pytest==9.2.0")]}
+    return ["node", home / "dist"]
+
+
+def install_python(_: list[Program]) -> list[Path | str]:
+    return [packages.python("psycopg[binary]==3.3.11", "pytest==9.2.0")]
+
+
+def with_imports(text: str) -> str:
+    missing = [name for name in GO_PACKAGES if re.search(rf"\b{name}\.[A-Z]", text) and f'\t"{name}"\n' not in text]
+    return text.replace("import (\n", "".join(f'import "{name}"\n' for name in missing) + "import (\n", 1).rstrip() + "\n"
+
+
+def install_go(chosen: list[Program]) -> list[Path | str]:
+    """Builds all programs with one command, in the workspace of the client's tests, so that both share the compiled packages."""
+    home = go_client.workspace() / "src/guides"
+    shutil.rmtree(home, ignore_errors=True)
+    for program in chosen:
+        (home / program.name).mkdir(parents=True)
+        (home / program.name / "main.go").write_text(with_imports(program.text))
+        go_client.use_current_defaults(home / program.name, "main")
+    # This file only sets the language version.
+    (home / "go.mod").write_text(f"module guides\n\ngo {go_client.NEEDED}\n")
+    go_client.check_format(home)
+    go_client.go_with_drivers("build", "-ldflags=-s -w", "-o", f"{home}/bin/", "./...", package="guides")
+    return [home / "bin"]
+
+
+def install(chosen: list[str]) -> dict[str, list[Path | str]]:
+    """Installs the clients that the pages use. Returns each language's interpreter, or the folder of its compiled programs, or both."""
+    installers = {"ts": install_typescript, "python": install_python, "go": install_go}
+    found = {language: [program for page in chosen for program in programs(page, language)] for language in SETUPS}
+    return {language: installer(found[language]) for language, installer in installers.items() if found[language]}
 
 
 def command(program: Program, language: str, installed: list[Path | str], folder: Path) -> list[Path | str]:
     if language == "ts":
         return [installed[0], f"{installed[1]}/{program.name}.js"]
+    if language == "go":
+        return [f"{installed[0]}/{program.name}"]
     (file := folder / f"{program.name}.py").write_text(program.text)
     return [*installed, "-m", "pytest", "-q", file] if "def test_" in program.text else [*installed, file]
 
@@ -76,8 +112,9 @@ def missing_lines(program: Program, output: Path) -> list[str]:
 
 def failures(page: str, language: str, installed: list[Path | str], broker: Broker) -> Iterator[str]:
     password = (broker.data_dir / "postgres.password").read_text().strip()
-    database = f"postgres://regent:{password}@127.0.0.1:{broker.postmaster()[1]}/regent"
+    database = f"postgres://regent:{password}@127.0.0.1:{broker.postmaster()[1]}/regent?sslmode=disable"
     variables = {"PATH": os.environ["PATH"], "REGENT_URL": broker.url, "DATABASE_URL": database, "PYTHONUNBUFFERED": "1"}
+    variables["GORACE"] = "atexit_sleep_ms=0"
     if tables := next(iter(sections(page, "sql").values())):
         packages.call("psql", "-X", database, "--command", tables)
     for program in programs(page, language):
