@@ -79,7 +79,7 @@ STEPS = [
         tests/first-run/examples --binary {BROKER}
         tests/first-run/readme {BROKER}""", "make", "curl", "jq", PSQL, load=25),
     with_node(suite("guides", "The manual's examples", f"tests/guides/run --binary {BROKER}",
-                    "make", "curl", "jq", "git", "openssl", "haproxy", PSQL, AWS, load=25)),
+                    "make", "curl", "jq", "git", "openssl", "haproxy", PSQL, AWS, *GO_DRIVERS, load=25)),
     suite("observability", "Metrics, dashboards and alerts under Prometheus", "tests/observability", "prometheus", load=25),
     suite("routing", "Routing to cells", f"tests/cells/routing {BROKER}", "haproxy", load=25),
     suite("schema", "docs/reference/schema.sql matches a migrated database", f"docs/schema/generate --check {BROKER}", load=25),
