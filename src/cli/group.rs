@@ -92,8 +92,6 @@ impl Group {
                 partitions.push(partition);
             }
         }
-        // Release 0.7.0 ignores the filter.
-        partitions.retain(|partition| only.is_none_or(|name| partition["partition"] == name));
         partitions
             .sort_by_key(|partition| std::cmp::Reverse((partition["paused"] == true, partition["offsetLag"].as_i64())));
         out.print_result(&json!({"groups": entries, "partitions": partitions, "jobs": jobs}), |out| {
@@ -188,8 +186,9 @@ impl Group {
         }
         if !self.force {
             path.push_str("?ifUnused=true");
-            // Release 0.7.0 ignores `ifUnused`, but refuses a dry run.
-            broker.delete(&format!("{path}&dryRun=true")).await.map_err(with_remedy)?;
+            if self.dry_run.is_set {
+                broker.delete(&format!("{path}&dryRun=true")).await.map_err(with_remedy)?;
+            }
         }
         if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
             return Ok(());
@@ -201,14 +200,8 @@ impl Group {
 
 /// Adds the way out to the refusal of a deletion.
 pub(super) fn with_remedy(failure: Failure) -> Failure {
-    match &failure {
-        Failure::Refused { status: StatusCode::CONFLICT, .. } => {
-            failure.and("Stop its consumers and try again, or pass --force.")
-        }
-        Failure::Refused { status: StatusCode::BAD_REQUEST, text, .. } if text.contains("dryRun") => Failure::Failed(
-            "This broker is too old to tell whether the group is in use. Stop the group's consumers, and pass --force."
-                .to_owned(),
-        ),
+    match failure.status() {
+        Some(StatusCode::CONFLICT) => failure.and("Stop its consumers and try again, or pass --force."),
         _ => failure,
     }
 }

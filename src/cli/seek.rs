@@ -58,19 +58,15 @@ impl Seek {
             Err(failure) if failure.is_not_found() => return Err(self.explain_not_found(broker, failure).await),
             plan => plan?,
         };
-        let creates_group = match plan["createsGroup"].as_bool() {
-            Some(creates_group) => creates_group,
-            None => names::new_group(broker, &self.group, &self.queue).await.is_some(),
-        };
+        let creates_group = plan["createsGroup"] == true;
         if creates_group && !self.create {
             return Err(self.group_not_found(broker).await);
         }
-        if only_rewinds {
-            check_rewind(&plan, !self.dry_run.is_set && body.get("offset").is_some())?;
+        if only_rewinds && !self.dry_run.is_set && body.get("offset").is_some() {
+            check_rewind(&plan)?;
         }
         let text = summary(&plan);
         if self.dry_run.is_set {
-            plan["createsGroup"] = creates_group.into();
             return out.print_result(&plan, |out| out.line(text));
         }
         let verb = if creates_group { "Create" } else { "Move" };
@@ -150,19 +146,14 @@ impl Seek {
     }
 }
 
-/// Refuses a rewind that an older broker would turn into a skip. With `must_move`, it also refuses one whose position
-/// lies ahead of the group everywhere, because the user has then meant to skip.
-fn check_rewind(plan: &Value, must_move: bool) -> CliResult {
+/// Refuses a rewind whose position lies ahead of the group everywhere, because the user has then meant to skip.
+fn check_rewind(plan: &Value) -> CliResult {
     let is_positive = |key: &str| plan[key].as_u64() > Some(0);
-    let may_have_unread = is_positive("skipped") || is_positive("unreadKept") || plan["truncated"] == true;
-    let why = if may_have_unread && plan["supportsRewindOnly"] != true {
-        "A broker of release 0.7.0 is running, and would skip the unread messages before this position. Upgrade it first, or pass --skip to skip them."
-    } else if must_move && is_positive("unreadKept") && !is_positive("readAgain") && plan["truncated"] != true {
-        "This offset lies ahead of the consumer group. To skip the unread messages before it, pass --skip."
-    } else {
-        return Ok(());
-    };
-    Err(Failure::Failed(format!("{why} Nothing was changed.")))
+    if is_positive("unreadKept") && !is_positive("readAgain") && plan["truncated"] != true {
+        let why = "This offset lies ahead of the consumer group. To skip the unread messages before it, pass --skip.";
+        return Err(Failure::Failed(format!("{why} Nothing was changed.")));
+    }
+    Ok(())
 }
 
 fn summary(plan: &Value) -> String {

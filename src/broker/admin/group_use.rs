@@ -22,8 +22,6 @@ pub enum GroupUse {
     Lease(String),
     #[error("a consumer has polled queue {queue} in the last {seconds} seconds", seconds = RECENT.as_secs())]
     Pop { queue: String },
-    #[error("it may have consumers on a broker of release 0.7.0, which does not report them")]
-    OlderBroker,
 }
 
 /// How recent the reports of other brokers must be.
@@ -51,9 +49,6 @@ impl UseCheck<'_> {
         }
         if let Some(RecentDelivery { queue, is_leased }) = self.store.recent_delivery(&groups, RECENT).await? {
             return Ok(Some(if is_leased { GroupUse::Lease(queue) } else { GroupUse::Pop { queue } }));
-        }
-        if self.store.has_older_broker().await? {
-            return Ok(Some(GroupUse::OlderBroker));
         }
         match self.find_pop(&groups).await? {
             (None, brokers) if brokers > 1 && reports == Reports::Next => {

@@ -47,11 +47,6 @@ impl GroupAdmin {
         Ok(!self.store.group_on_queues(queue.tenant, group, Some(queue.name)).await?.is_empty())
     }
 
-    /// Whether a broker of release 0.7.0 is running, on which every seek skips the unread messages before its target.
-    pub async fn has_older_broker(&self) -> BrokerResult<bool> {
-        Ok(self.store.has_older_broker().await?)
-    }
-
     /// Returns why the group counts as in use on this queue, or on any queue.
     pub async fn find_use(
         &self,

@@ -164,8 +164,8 @@ models! {
         leases_ended: i64,
         /// Whether the group does not exist, so that the seek would create it.
         creates_group: bool,
-        /// Whether every running broker knows `rewindOnly`. Release 0.7.0 ignores it.
-        supports_rewind_only: bool,
+        /// Always true. `regent seek` of release 0.8.0 refuses a rewind without it.
+        supports_rewind_only: bool = TRUE,
         /// Whether the counts cover only some of the partitions.
         truncated: bool,
     }
@@ -312,7 +312,7 @@ async fn preview(
         unread_kept: preview.unread,
         leases_ended: preview.leases,
         creates_group,
-        supports_rewind_only: !broker.group_admin().has_older_broker().await?,
+        supports_rewind_only: true,
         truncated: preview.is_cut,
     }))
 }

@@ -7,8 +7,6 @@ use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, newest};
 
 const DURING: &str = "finding a group";
-/// The schema version of release 0.7.0, which reports no recent pops and ignores `rewindOnly`.
-const SCHEMA_OF_0_7_0: i64 = 155;
 
 /// A consumer group on one queue, with the names by which a pop can reach that queue.
 #[derive(Debug, sqlx::FromRow)]
@@ -88,12 +86,5 @@ impl Store {
         let names: Vec<&str> = groups.iter().map(|group| group.queue.as_str()).collect();
         let query = sqlx::query_as(RECENT_DELIVERY).bind(ids).bind(queues).bind(names).bind(within.as_secs_f64());
         query.fetch_optional(&self.pool).timed(DURING).await
-    }
-
-    /// Whether a broker of release 0.7.0 is running.
-    pub async fn has_older_broker(&self) -> StoreResult<bool> {
-        let sql = "SELECT EXISTS (SELECT FROM queen.brokers WHERE schema_version <= $1 \
-             AND last_seen BETWEEN clock_timestamp() - interval '10 seconds' AND clock_timestamp() + interval '10 seconds')";
-        sqlx::query_scalar(sql).bind(SCHEMA_OF_0_7_0).fetch_one(&self.pool).timed(DURING).await
     }
 }

@@ -42,18 +42,3 @@ async fn a_group_in_use_is_deleted_only_by_force() {
     ];
     script(&broker, &steps).await;
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_depends_on_a_broker_of_the_previous_release() {
-    let broker = with_backlog().await;
-    let older = "INSERT INTO queen.brokers (id, name, last_seen, schema_version) VALUES (gen_random_uuid(), 'older', now(), 155)";
-    script(&broker, &[(0, "seek unused q --to start --create --yes", "Done.")]).await;
-    for (code, line, piece) in [
-        (1, "seek billing q --to 1 --yes", "release 0.7.0"),
-        (1, "group unused --delete --yes", "release 0.7.0"),
-        (0, "seek billing q --to start --yes", "Done."),
-    ] {
-        broker.db.execute(older).await;
-        script(&broker, &[(code, line, piece)]).await;
-    }
-}
