@@ -140,10 +140,20 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Handles `POST /api/v1/push`, and returns one result per item.
+    /// Stores the items, and returns one result per item. Those for an ordered queue fail instead of being spooled.
     pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
+        self.push_or_spool(items, producer, push::Spooling::Unordered).await
+    }
+
+    /// Handles `POST /api/v1/push`, whose producer decides which items may go to the spool.
+    pub async fn push_or_spool(
+        &self,
+        items: &[PushItem<'_>],
+        producer: Producer<'_>,
+        spooling: push::Spooling,
+    ) -> BrokerResult<Vec<PushResult>> {
         self.admission.admit(producer.tenant, items, &[]).await?;
-        self.push.push(items, producer).await
+        self.push.push(items, producer, spooling).await
     }
 
     /// Makes one attempt at a pop. `None` means that the long poll must wait for [`Broker::pop_due`] and then try

@@ -12,15 +12,16 @@ use serde::Deserialize;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::error::{ApiError, ApiResult};
+use super::error::{ApiError, ApiResult, coded, count, retry_after};
 use super::fields::Field;
 use super::json;
 use super::names::{MESSAGE, Place, UnreadFields, check_beside_messages};
 use super::state::AppState;
 use crate::broker::concurrency::memory::Purpose;
+use crate::broker::error::BrokerResult;
 use crate::broker::limits::Charge;
 use crate::broker::messages::headers::{self, Headers};
-use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
+use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, Spooling, spill};
 use crate::broker::timers::delayed::Delay;
 use crate::config::TimersConfig;
 use crate::http::request::body::{PushBody, RequestBody, decode_within};
@@ -40,6 +41,8 @@ pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push
 
 /// The minimum memory to reserve for each item.
 const ITEM_BYTES: usize = 1024;
+/// The error code of a push that the broker would have spooled, had the producer allowed it.
+const NOT_SPOOLED: &str = "not_spooled";
 
 /// A string, borrowed from the body unless it has escapes.
 #[derive(Deserialize)]
@@ -49,6 +52,7 @@ struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 /// The body of a push. `Deserialize` is hand-written, because a derived one would also accept a JSON array.
 pub struct Body<'a> {
     items: Vec<Item<'a>>,
+    spooling: Spooling,
 }
 
 impl<'a> Body<'a> {
@@ -105,17 +109,24 @@ impl<'de: 'a, 'a> Deserialize<'de> for Body<'a> {
                 Err(json::unexpected_string(&self))
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Body<'de>, A::Error> {
-                let mut items = None;
+                let (mut items, mut spooling) = (None, Spooling::All);
                 while let Some(Text(key)) = map.next_key()? {
                     match key.as_ref() {
                         "items" => items = Some(map.next_value::<json::Elements<_>>()?.0),
+                        "spoolOrdered" => {
+                            spooling = match map.next_value::<&RawValue>()?.get() {
+                                "false" => Spooling::Unordered,
+                                "true" | "null" => Spooling::All,
+                                _ => return Err(de::Error::custom("spoolOrdered must be a boolean")),
+                            }
+                        }
                         other if is_given(&mut map)? => {
                             check_beside_messages(other, Place::Body).map_err(de::Error::custom)?
                         }
                         _ => {}
                     }
                 }
-                Ok(Body { items: items.ok_or_else(|| de::Error::missing_field("items"))? })
+                Ok(Body { items: items.ok_or_else(|| de::Error::missing_field("items"))?, spooling })
             }
         }
         deserializer.deserialize_any(BodyVisitor)
@@ -195,22 +206,47 @@ pub async fn push(
     let items = parsed.items()?;
     link_traces(&items);
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
-    let results = match state.broker.get() {
-        _ if items.is_empty() => Vec::new(),
-        _ if parsed.has_delays() => {
-            let delays = parsed.delays(&state.state_limits.timers)?;
-            Box::pin(delayed::push(&state, &items, &delays, producer)).await?
-        }
-        Some(broker) => broker.push(&items, producer).await?,
-        // The broker has not reached the database since it started, so write the messages to the disk spool.
-        None => spill::spool_before_boot(&state.spool, &items, producer).await?,
+    let results = if parsed.has_delays() {
+        let delays = parsed.delays(&state.state_limits.timers)?;
+        Box::pin(delayed::push(&state, &items, &delays, producer, parsed.spooling)).await?
+    } else {
+        push_immediate(&state, &items, producer, parsed.spooling).await?
     };
+    if let Some(error) = refusal_to_spool(&results) {
+        count(if state.spool.maintenance() { "overloaded" } else { "no_database" });
+        return Ok(retry_after(coded(StatusCode::SERVICE_UNAVAILABLE, error, NOT_SPOOLED), 1));
+    }
     // While an operator diverts all pushes to the spool, a failed item means that the spool write failed: return a 500.
-    let refused = results.iter().any(|result| matches!(result.status, PushStatus::Failed { .. }));
+    let refused =
+        results.iter().any(|result| matches!(result.status, PushStatus::Failed { .. }) && !result.is_not_spooled);
     let status =
         if refused && state.spool.maintenance() { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::CREATED };
     let body = held.keep(render(&items, &results));
     Ok(json::response(status, body))
+}
+
+async fn push_immediate(
+    state: &AppState,
+    items: &[PushItem<'_>],
+    producer: Producer<'_>,
+    spooling: Spooling,
+) -> BrokerResult<Vec<PushResult>> {
+    match state.broker.get() {
+        _ if items.is_empty() => Ok(Vec::new()),
+        Some(broker) => broker.push_or_spool(items, producer, spooling).await,
+        // The broker has not reached the database since it started, so write the messages to the disk spool.
+        None => Box::pin(spill::spool_before_boot(&state.spool, items, producer, spooling)).await,
+    }
+}
+
+/// Returns the error for the whole request if no item was accepted, and the spool would have accepted one.
+fn refusal_to_spool(results: &[PushResult]) -> Option<&str> {
+    let mut refusal = None;
+    for result in results {
+        let PushStatus::Failed { error } = &result.status else { return None };
+        refusal = refusal.or(result.is_not_spooled.then_some(&**error));
+    }
+    refusal
 }
 
 fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> ApiResult<PushItem<'a>> {
@@ -343,6 +379,9 @@ fn render(items: &[PushItem<'_>], results: &[PushResult]) -> Vec<u8> {
         out.push(b'"');
         if let Some(error) = error {
             json::string_after(out, b",\"error\":", error);
+        }
+        if result.is_not_spooled {
+            json::string_after(out, b",\"code\":", NOT_SPOOLED);
         }
         if let Some(offset) = offset {
             json::integer_after(out, b",\"offset\":", offset.0);

@@ -134,7 +134,12 @@ impl QueueDirectory {
     /// Returns the last known id of the queue without a query, even if the cache was cleared since. Statistics use it
     /// to attribute a finished request to its queue.
     pub fn last_id(&self, name: QueueName<&str>) -> Option<QueueId> {
-        self.rows.last_known(&key_of(name)).map(|queue| queue.id)
+        self.last_known(name).map(|queue| queue.id)
+    }
+
+    /// Returns the queue as this broker last read it, even if the cache was cleared since.
+    pub fn last_known(&self, name: QueueName<&str>) -> Option<Queue> {
+        self.rows.last_known(&key_of(name))
     }
 
     /// Looks up a queue by name in the cache only.

@@ -6,6 +6,7 @@
 //!
 //! If PostgreSQL is unavailable or push maintenance mode is on, messages go to the disk spool ([`spill`]), and are
 //! stored later ([`drain`]). To preserve order, later pushes to the same partition also go to the spool until then.
+//! A producer can refuse the spool for ordered queues ([`Spooling`]), and must then retry.
 
 pub mod destinations;
 mod direct;
@@ -45,7 +46,8 @@ pub use job::{JobError, JobOutcome, StoredItem};
 use job::{Origin, PushJob};
 use meter::{count_by_queue, meter};
 use shards::{PushFusion, PushShard};
-use spill::{failed, follow, or_failed, spool_all, spool_some};
+pub use spill::Spooling;
+use spill::{Spill, failed, follow, or_failed};
 
 /// One message of a push request, borrowed from the request body.
 #[derive(Clone, Copy, Debug)]
@@ -118,6 +120,15 @@ pub struct PushResult {
     /// The id that the broker generated for this item. It is also the transaction id if the producer sent none.
     pub minted_id: Uuid,
     pub status: PushStatus,
+    /// Whether the item has failed only because the producer did not allow the spool.
+    pub is_not_spooled: bool,
+}
+
+impl PushResult {
+    /// The result of an item whose generated id is also the id of its message.
+    pub fn new(id: Uuid, status: PushStatus) -> PushResult {
+        PushResult { message_id: id, minted_id: id, status, is_not_spooled: false }
+    }
 }
 
 /// How many times a push is retried if its queue is deleted or reconfigured, or the database fails over, meanwhile.
@@ -170,10 +181,15 @@ impl PushPath {
     }
 
     /// Stores the items, and returns one result per item, in order.
-    pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
+    pub async fn push(
+        &self,
+        items: &[PushItem<'_>],
+        producer: Producer<'_>,
+        spooling: Spooling,
+    ) -> BrokerResult<Vec<PushResult>> {
         let _admitted = self.spool.fences().admit_push(producer.tenant)?;
         meter().count_request(items);
-        let results = self.store(items, producer).await;
+        let results = self.store(items, producer, spooling).await;
         meter().count_results(results.as_deref().ok(), items.len());
         if let Ok(results) = &results {
             count_by_queue(&self.activity, &self.queues, producer.tenant, items, results);
@@ -181,11 +197,15 @@ impl PushPath {
         results
     }
 
-    async fn store(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
-        let encrypts =
-            |queue: &str| self.queues.cached_named(producer.queue(queue)).map(|queue| queue.options.encryption_enabled);
+    async fn store(
+        &self,
+        items: &[PushItem<'_>],
+        producer: Producer<'_>,
+        spooling: Spooling,
+    ) -> BrokerResult<Vec<PushResult>> {
+        let spill = Spill { spool: &self.spool, queues: Some(&self.queues), spooling, producer };
         if self.spool.is_buffering_all() {
-            return Ok(Box::pin(spool_all(&self.spool, &encrypts, items, producer)).await);
+            return Ok(Box::pin(self.spool_all(items, spill)).await);
         }
         let mut minted = message_ids(items.len());
         let (mut groups, followers) = group_items(items);
@@ -270,11 +290,22 @@ impl PushPath {
             return Err(BrokerError::Fenced(fence));
         }
         if !to_spool.is_empty() {
-            to_spool.sort_unstable();
-            Box::pin(spool_some(&self.spool, &encrypts, items, &minted, &to_spool, producer, &mut results)).await;
+            Box::pin(spill.some(items, &minted, to_spool, &mut results)).await;
         }
         follow(&mut results, &followers);
         Ok(or_failed(results, minted))
+    }
+
+    /// Spools a request during push maintenance or an outage.
+    async fn spool_all(&self, items: &[PushItem<'_>], spill: Spill<'_>) -> Vec<PushResult> {
+        if spill.spooling == Spooling::Unordered && !self.spool.is_database_unavailable() {
+            let names = distinct_queues(&group_items(items).0).into_iter().map(|name| spill.producer.queue(name));
+            // The lookup caches the queues, and so tells which of them are unordered.
+            if let Err(error) = self.queues.all_exist(names.collect()).await {
+                tracing::debug!(%error, "could not look up queues during push maintenance");
+            }
+        }
+        spill.all(items).await
     }
 
     /// Waits for the spool if it is nearly drained, and takes those partitions out of `behind` that it no longer holds.
@@ -429,7 +460,7 @@ fn record(results: &mut [Option<PushResult>], group: &PartitionItems<'_>, minted
                     None => (own, PushStatus::Queued { offset: item.offset }),
                     Some(original) => (original, PushStatus::Duplicate { offset: item.offset }),
                 };
-                results[*index] = Some(PushResult { message_id, minted_id: own, status });
+                results[*index] = Some(PushResult { message_id, ..PushResult::new(own, status) });
             }
         }
         Err(error) => {

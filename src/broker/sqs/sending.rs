@@ -97,7 +97,7 @@ impl Sender {
         }
         let result = |(Sent { id, offset }, is_duplicate)| {
             let status = if is_duplicate { PushStatus::Duplicate { offset } } else { PushStatus::Queued { offset } };
-            PushResult { message_id: id, minted_id: id, status }
+            PushResult::new(id, status)
         };
         let sent = Box::pin(self.receipts.send_with_keys(queue, items, keys, producer)).await?;
         Ok(sent.map(|sent| sent.into_iter().map(result).collect()))

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use crate::cli::client::with_raw_text;
 use crate::cli::names::suggestion;
@@ -71,6 +72,10 @@ impl Envelope {
             if let Some(value) = taken.or_else(|| fixed.clone()) {
                 item[key] = Value::String(value);
             }
+        }
+        // An id makes it safe to send a message again whose commit had an unknown outcome. Delayed ones are never resent.
+        if self.delay.is_none() && item.get("transactionId").is_none() {
+            item["transactionId"] = Uuid::now_v7().to_string().into();
         }
         if !self.headers.is_empty() {
             item["headers"] = self.headers.iter().cloned().collect();

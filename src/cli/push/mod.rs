@@ -59,6 +59,10 @@ pub struct Push {
     csv_options: csv::Options,
     #[command(flatten)]
     envelope: Envelope,
+    /// Let the broker buffer messages for an ordered queue on its disk while it cannot store them. With several brokers,
+    /// they can then arrive out of order. Without this option, the command retries for up to a minute
+    #[arg(long)]
+    spool_ordered: bool,
     #[command(flatten)]
     dry_run: DryRun,
 }
@@ -97,7 +101,7 @@ impl Push {
                 "The queue name is empty. To remove that queue again, run: regent queue '' --delete{tenant}"
             ));
         }
-        let mut totals = Totals::default();
+        let mut totals = Totals::new(self.spool_ordered);
         let ended = if self.payloads.is_empty() {
             let input = self.open()?;
             if self.dry_run.is_set {

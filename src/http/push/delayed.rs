@@ -5,7 +5,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
+use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, Spooling};
 use crate::broker::timers::delayed::Delay;
 use crate::broker::timers::{Operation, Status, TimerResult};
 use crate::broker::transaction::StateOperations;
@@ -18,6 +18,7 @@ pub(super) async fn push(
     items: &[PushItem<'_>],
     delays: &[Option<Delay>],
     producer: Producer<'_>,
+    spooling: Spooling,
 ) -> BrokerResult<Vec<PushResult>> {
     let (mut immediate, mut delayed) = (Vec::new(), Vec::new());
     for (index, (item, delay)) in items.iter().zip(delays).enumerate() {
@@ -26,11 +27,7 @@ pub(super) async fn push(
             Some(delay) => delayed.push((index, item, *delay)),
         }
     }
-    let pushed = match state.broker.get() {
-        _ if immediate.is_empty() => Vec::new(),
-        Some(broker) => broker.push(&immediate, producer).await?,
-        None => spill::spool_before_boot(&state.spool, &immediate, producer).await?,
-    };
+    let pushed = super::push_immediate(state, &immediate, producer, spooling).await?;
     let mut scheduled = Vec::with_capacity(delayed.len());
     // Each timer takes a lock, so one transaction can only write a limited number.
     for batch in delayed.chunks(state.state_limits.timers.operations_max.max(1)) {
@@ -50,7 +47,7 @@ pub(super) async fn push(
             Err(error) => {
                 // The remaining items fail too, so that they do not overtake this batch when it is sent again.
                 let status = PushStatus::Failed { error: error.to_string().into() };
-                scheduled.resize_with(delayed.len(), || result(Uuid::now_v7(), status.clone()));
+                scheduled.resize_with(delayed.len(), || PushResult::new(Uuid::now_v7(), status.clone()));
                 break;
             }
         }
@@ -72,9 +69,5 @@ fn result_of(timer: &TimerResult) -> PushResult {
         Status::Duplicate(offset) => PushStatus::Duplicate { offset },
         _ => PushStatus::Queued { offset: Offset::NONE },
     };
-    result(timer.set.map(|(id, _)| id).unwrap_or_default(), status)
-}
-
-fn result(id: Uuid, status: PushStatus) -> PushResult {
-    PushResult { message_id: id, minted_id: id, status }
+    PushResult::new(timer.set.map(|(id, _)| id).unwrap_or_default(), status)
 }

@@ -28,7 +28,14 @@ pub const PUSH_ITEM: Schema = component(
 pub const PUSH_REQUEST: Schema = component(
     "PushRequest",
     "Messages to push, for any queues and partitions.",
-    &[required("items", array(&PUSH_ITEM), "")],
+    &[
+        required("items", array(&PUSH_ITEM), ""),
+        optional(
+            "spoolOrdered",
+            BOOLEAN,
+            "If false, items for an ordered queue fail instead of being buffered; default true",
+        ),
+    ],
 );
 
 pub const PUSH_RESULT: Schema = component(
@@ -45,6 +52,7 @@ pub const PUSH_RESULT: Schema = component(
             "`buffered` means that the message is on the broker's disk and will be stored later. `failed` means that storing it was not confirmed",
         ),
         optional("error", TEXT, "The reason, if the status is `failed`"),
+        optional("code", words(&["not_spooled"]), "Present if the item failed because `spoolOrdered` is false"),
         optional(
             "offset",
             INTEGER,

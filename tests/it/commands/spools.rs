@@ -1,8 +1,9 @@
 //! The spool of a broker that is gone stays a problem until it is drained or dismissed.
 
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
-use super::{says, script};
+use super::{command, printed, says, script};
 use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, eventually_some};
 
 async fn stranded(client: &Client) -> Option<Value> {
@@ -97,4 +98,37 @@ async fn a_broker_that_shares_the_directory_ends_the_problem() {
     reported(&broker).await;
     set_maintenance(&broker, false).await;
     arrives(&broker).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_to_an_ordered_queue_waits_unless_it_allows_the_spool() {
+    let broker = TestBroker::start().await;
+    set_maintenance(&broker, true).await;
+    script(&broker, &[(0, "push q 1 --spool-ordered", "1 buffered")]).await;
+    let mut waiting = command(&broker, &["push", "q", "2", "3"]).spawn().unwrap();
+    let mut notes = BufReader::new(waiting.stderr.take().unwrap()).lines();
+    let note = notes.next_line().await.unwrap().unwrap();
+    assert!(note.contains("push maintenance") && note.contains("Retrying"), "{note}");
+    set_maintenance(&broker, false).await;
+    assert_eq!(printed(&waiting.wait_with_output().await.unwrap(), 0, &["push"]), "2 stored\n");
+    assert_eq!(broker.db.last_offset("q", "Default").await, Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_items_that_were_not_spooled_are_sent_again_with_their_ids() {
+    let (sender, mut bodies) = tokio::sync::mpsc::unbounded_channel::<Value>();
+    let respond = move |body: String| {
+        let body: Value = serde_json::from_str(&body).unwrap();
+        let (queued, refused) = (json!({"status": "queued"}), json!({"status": "failed", "code": "not_spooled"}));
+        let results = if body["items"][1].is_null() { json!([queued]) } else { json!([refused, queued]) };
+        sender.send(body).unwrap();
+        std::future::ready(results.to_string())
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let broker = Client::new(listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    script(&broker, &[(0, r#"push q {"key":"a"} {"key":"b"} --partition-field key"#, "2 stored")]).await;
+    let (first, second) = (bodies.try_recv().unwrap(), bodies.try_recv().unwrap());
+    assert!(first["items"][0]["transactionId"].is_string(), "{first}");
+    assert_eq!(second, json!({"spoolOrdered": false, "items": [first["items"][0]]}));
 }

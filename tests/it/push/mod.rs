@@ -12,3 +12,4 @@ mod payloads;
 mod results;
 mod round_trips;
 mod shared_partitions;
+mod spooling;
