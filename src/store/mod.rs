@@ -32,8 +32,7 @@
 //!   locked rows.
 //! - A push that creates partitions locks their queues last, with `SKIP LOCKED`. If it also leases messages, it
 //!   then waits at most 100 ms for the cursors.
-//! - A broker that fires timers locks their rows without locking their names. Its search for due timers skips the rows
-//!   that are being changed.
+//! - A broker that fires timers locks their rows without locking their names.
 //! - Pops, retention, cleanup and removals skip locked rows, so they never wait for one row while they hold another.
 //!   The exception is that a removal waits up to 100 ms for a delivery.
 //! - An erasure skips locked partitions and cursors, and waits for other rows for at most 500 ms.

@@ -272,9 +272,8 @@ impl AppendTx {
     /// A timer is skipped if it has changed since it was read. It is also skipped if an SQL function has cancelled or
     /// replaced it, even if no broker has applied that change yet.
     ///
-    /// The statement waits for locked rows. Skipping one would let later timers of its partition fire first. Another
-    /// broker may hold the lock briefly in `due_timers`. A transaction that has just failed may also still hold it,
-    /// because PostgreSQL reports an error before it releases the locks.
+    /// The statement waits for locked rows. Skipping one would let later timers of its partition fire first. A
+    /// transaction that has just failed may still hold the lock, because PostgreSQL reports an error before it releases the locks.
     pub async fn take_timers<'a>(&mut self, due: &[TimerFiring<'a>]) -> StoreResult<Taken<'a>> {
         let mut taken = Taken::default();
         if !self.try_take_timers(due, &mut taken).await? {

@@ -1,7 +1,12 @@
 //! Finds the timers that are due.
+//!
+//! A batch must hold the earliest pending timers of each of its partitions. The queries therefore skip no timer that
+//! another broker is firing, because that broker may still roll back, or lose the race to create the partition.
 
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use sqlx::postgres::PgRow;
 use sqlx::{FromRow, Row};
 
@@ -18,13 +23,15 @@ const DURING: &str = "finding due timers";
 const MARGIN_SECONDS: f64 = 1.0;
 
 /// Builds a query for the timers of `$selection` in `$order`, until their payloads reach `$2` bytes. It omits timers
-/// that were cancelled or replaced from SQL.
+/// that were cancelled or replaced from SQL. `has_staged` is true in an ordered queue with messages from `queen.push`.
 macro_rules! batch_of {
     ($selection:expr, $order:literal) => {
         concat!(
             "WITH due AS MATERIALIZED (SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes",
             $selection,
-            ") SELECT t.nth, ",
+            ") SELECT t.nth, (t.tenant, t.queue) IN (SELECT * FROM (SELECT DISTINCT tenant, queue FROM due) d WHERE CASE \
+               WHEN (SELECT NOT ordered FROM queen.queues WHERE tenant = d.tenant AND name = d.queue) THEN false \
+               ELSE EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = d.tenant AND s.queue = d.queue OFFSET 0) END) AS has_staged, ",
             columns!("t.payload"),
             "FROM (SELECT *, sum(bytes) OVER (ORDER BY ",
             $order,
@@ -45,7 +52,7 @@ const OLDEST: &str = batch_of!(
         tenant_works!(),
         "AND",
         queue_hash!(),
-        "NOT IN (SELECT unnest($4::bigint[])) ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"
+        "NOT IN (SELECT unnest($4::bigint[])) ORDER BY fire_at LIMIT $1"
     ),
     "t.fire_at, t.tenant, t.queue, t.key"
 );
@@ -68,8 +75,7 @@ const PLAN: &str = in_turn!(
 const PLANNED: &str = batch_of!(
     concat!(
         " FROM unnest($3::text[], $4::uuid[]) WITH ORDINALITY AS u (place, id, nth) \
-         CROSS JOIN LATERAL (SELECT * FROM queen.timers WHERE ctid = u.place::tid AND message_id = u.id OFFSET 0 \
-           FOR KEY SHARE SKIP LOCKED) t \
+         CROSS JOIN LATERAL (SELECT * FROM queen.timers WHERE ctid = u.place::tid AND message_id = u.id OFFSET 0) t \
          WHERE fire_at <= statement_timestamp() AND",
         tenant_works!(),
         "AND",
@@ -78,6 +84,11 @@ const PLANNED: &str = batch_of!(
     ),
     "t.nth"
 );
+
+/// The time of each partition's oldest staged message. A backlog that is too long to read counts as older than any timer.
+const OLDEST_STAGED: &str = "SELECT (SELECT CASE WHEN count(*) < 10000 THEN min(staged_at) ELSE 'epoch' END FROM ( \
+       SELECT staged_at FROM queen.staged_messages s WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.partition = u.partition LIMIT 10000) s) \
+     FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, partition, nth) ORDER BY u.nth";
 
 #[derive(Clone, Copy, Debug, sqlx::FromRow)]
 pub struct NextTimer {
@@ -88,9 +99,8 @@ pub struct NextTimer {
 }
 
 impl Store {
-    /// Reads up to `rows_max` due timers, oldest first, until their payloads reach `bytes_max`. Timers that another
-    /// broker is firing are skipped. The query takes only shared row locks, so that two brokers running it concurrently
-    /// do not skip each other's rows.
+    /// Reads up to `rows_max` due timers, oldest first, until their payloads reach `bytes_max`. It omits those that
+    /// must wait for messages from `queen.push`.
     pub async fn due_timers(&self, rows_max: i64, bytes_max: i64, lookback: Option<f64>) -> StoreResult<Vec<Due>> {
         self.due_timers_except(&[], rows_max, bytes_max, lookback).await
     }
@@ -103,7 +113,32 @@ impl Store {
         lookback: Option<f64>,
     ) -> StoreResult<Vec<Due>> {
         let query = sqlx::query(OLDEST).bind(rows_max).bind(bytes_max).bind(lookback).bind(queues);
-        decode(&query.fetch_all(&self.claims).timed(DURING).await?)
+        self.without_held(&query.fetch_all(&self.claims).timed(DURING).await?).await
+    }
+
+    /// Decodes the timers, except those whose partition still has a message that was staged before their due time.
+    async fn without_held(&self, rows: &[PgRow]) -> StoreResult<Vec<Due>> {
+        let mut due = decode(rows)?;
+        let partition_of =
+            |(tenant, timer): &Due| (tenant.0, timer.name.queue.clone(), timer.message.partition.clone());
+        let mut partitions = BTreeSet::new();
+        for (row, timer) in rows.iter().zip(&due) {
+            if row.try_get("has_staged").during(DURING)? {
+                partitions.insert(partition_of(timer));
+            }
+        }
+        if partitions.is_empty() {
+            return Ok(due);
+        }
+        let query = sqlx::query_as(OLDEST_STAGED)
+            .bind(partitions.iter().map(|(tenant, ..)| *tenant).collect::<Vec<_>>())
+            .bind(partitions.iter().map(|(_, queue, _)| queue.as_str()).collect::<Vec<_>>())
+            .bind(partitions.iter().map(|(.., partition)| partition.as_str()).collect::<Vec<_>>());
+        let oldest: Vec<(Option<DateTime<Utc>>,)> = query.fetch_all(&self.claims).timed(DURING).await?;
+        let oldest: HashMap<_, _> =
+            partitions.into_iter().zip(oldest).filter_map(|(key, (at,))| Some((key, at?))).collect();
+        due.retain(|timer| oldest.get(&partition_of(timer)).is_none_or(|staged_at| *staged_at > timer.1.deliver_at));
+        Ok(due)
     }
 
     /// Like [`Store::due_timers`], but takes the timers of all queues in turn. Use it when timers have piled up.
@@ -128,7 +163,7 @@ impl Store {
             let rows = query.fetch_all(&self.claims).timed(DURING).await?;
             turns.advance(rows_max, rows.first().map(|row| row.try_get("nth")).transpose().during(DURING)?);
             if !rows.is_empty() {
-                return decode(&rows);
+                return self.without_held(&rows).await;
             }
         }
         self.due_timers(rows_max, bytes_max, lookback).await

@@ -88,15 +88,17 @@ async fn one_timer_that_the_database_refuses_does_not_make_the_others_fire_one_b
     assert!(count(db, "SELECT count(*) FROM queen.log_segments").await < 16, "about one for each halving");
 }
 
-/// The test holds the lock that another broker's search for due timers holds for a moment.
+/// The test's transaction stands for another broker that has taken the first timer, and then loses the race to create the
+/// partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn later_timers_do_not_overtake_one_whose_row_is_locked_briefly() {
+async fn later_timers_do_not_overtake_one_that_another_broker_fails_to_fire() {
     let broker = TestBroker::start().await;
     call(&broker, &timers_in_order(4)).await;
-    let db = &broker.db;
-    let mut holder = db.pool.begin().await.unwrap();
-    sqlx::query("SELECT FROM queen.timers WHERE key = 'k001' FOR KEY SHARE").execute(&mut *holder).await.unwrap();
+    let db = broker.stop_keeping_the_database().await;
     db.execute(MAKE_DUE).await;
+    let mut holder = db.pool.begin().await.unwrap();
+    sqlx::query("DELETE FROM queen.timers WHERE key = 'k000'").execute(&mut *holder).await.unwrap();
+    let broker = crate::harness::Broker::start(&db.url, crate::harness::Road::Fused).await;
     eventually(PATIENCE, async || {
         db.lock_waits("%queen.timers%").await > 0 || db.last_offset("q", "Default").await.is_some()
     })
