@@ -1,7 +1,6 @@
 //! Checks new messages, timers and keys against the limits of their tenant, their queues and the disk.
 
 use crate::broker::admin::maintenance::{Maintenance, Mode};
-use crate::broker::catalog::staged_wait;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::kv::quotas::{Demand, Denial, Quotas};
 use crate::broker::limits::{Limited, Limits};
@@ -9,7 +8,6 @@ use crate::broker::push::PushItem;
 use crate::broker::spool::Spool;
 use crate::broker::timers::Operation;
 use crate::ids::TenantId;
-use crate::store::Store;
 
 /// The approximate overhead of a stored message: its id, flags and length fields.
 const FRAME_BYTES: usize = 20;
@@ -33,7 +31,6 @@ pub struct Admission {
     pub(super) kv_quotas: Quotas,
     pub(super) maintenance: Maintenance,
     pub(super) spool: Spool,
-    pub(super) store: Store,
 }
 
 impl Admission {
@@ -53,18 +50,6 @@ impl Admission {
             Some(limited) => Box::pin(self.admit_for_tenant(&limited, items, timers)).await,
             None => Ok(()),
         }
-    }
-
-    /// Waits until the messages from `queen.push` that precede these follow-ups are stored. Requests that cannot use the
-    /// spool must call this too.
-    pub(super) async fn order_follow_ups(&self, tenant: TenantId, items: &[PushItem<'_>]) -> BrokerResult<()> {
-        let follow_ups = items.iter().filter(|item| item.is_follow_up());
-        let mut partitions: Vec<_> = follow_ups.map(|item| (item.queue, item.partition)).collect();
-        partitions.dedup();
-        if partitions.is_empty() || Box::pin(staged_wait::before_follow_ups(&self.store, tenant, &partitions)).await? {
-            return Ok(());
-        }
-        Err(BrokerError::overloaded("earlier messages from queen.push are not stored yet", 1))
     }
 
     /// Like [`Admission::admit`], for a writer that must not create its queue if that was just deleted.

@@ -163,6 +163,7 @@ impl Broker {
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", deliverer.reads.shared());
         workers(supervisor, "hash_searches", &self.transactions.hash_searches);
+        workers(supervisor, "staged_waits", &self.transactions.staged_waits);
         workers(supervisor, "transaction_flush", self.transactions.lanes());
         self.push.shards().iter().for_each(|shard| workers(supervisor, "push_flush", shard));
     }

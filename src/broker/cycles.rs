@@ -32,7 +32,6 @@ impl Cycles {
         let limited = self.limits.of(producer.tenant);
         self.limits.disk().admit_state()?;
         self.admission.admit(producer.tenant, &bundle.pushes, &[]).await?;
-        self.admission.order_follow_ups(producer.tenant, &bundle.pushes).await?;
         let committed = match self.transactions.run(bundle, producer).await? {
             Ok(committed) => committed,
             Err(Refusal::Cycle(full @ CycleRefusal::TenantFull)) => {

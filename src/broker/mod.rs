@@ -194,7 +194,6 @@ impl Broker {
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, Refusal>> {
         self.admission.admit(producer.tenant, &bundle.pushes, &bundle.state_ops.timers).await?;
-        self.admission.order_follow_ups(producer.tenant, &bundle.pushes).await?;
         let verdict = self.transactions.transact(bundle, producer).await?;
         self.acks.record_transaction(bundle, producer, &verdict).await;
         Ok(verdict)

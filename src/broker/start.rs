@@ -132,10 +132,10 @@ impl Broker {
             memory: memory.clone(),
             activity: activity.clone(),
         };
-        let receipts = Receipts::new(&unordered, &announcer, &writing, &encryption, waiting_max);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
-        let hash_searches = fusion.searches().clone();
+        let (hash_searches, staged_waits) = (fusion.searches().clone(), fusion.staged_waits().clone());
+        let receipts = Receipts::new(&unordered, &announcer, &writing, &encryption, &staged_waits, waiting_max);
         let skipping = Skipping::new(&store, &ready, &activity);
         let dead_letters = DeadLetters::new(
             store.clone(),
@@ -148,14 +148,7 @@ impl Broker {
             limits.clone(),
             skipping.clone(),
         );
-        let push = PushPath::new(
-            store.clone(),
-            queues.clone(),
-            fusion.clone(),
-            encryption.clone(),
-            spool.clone(),
-            activity.clone(),
-        );
+        let push = PushPath::new(queues.clone(), fusion.clone(), encryption.clone(), spool.clone(), activity.clone());
         let timers_paused = Arc::default();
         let alarm = Alarm::default();
         let me = (peers.clone(), config.server_id.clone());
@@ -264,6 +257,7 @@ impl Broker {
             encryption: encryption.clone(),
             search: ack.search(),
             hash_searches,
+            staged_waits,
             unordered: unordered.clone(),
             spool: spool.clone(),
             lanes,
@@ -364,7 +358,6 @@ impl Broker {
             kv_quotas: kv_quotas.clone(),
             maintenance: maintenance.clone(),
             spool: spool.clone(),
-            store: store.clone(),
         };
         let queue_admin = QueueAdmin {
             store: store.clone(),

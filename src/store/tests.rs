@@ -115,8 +115,8 @@ fn each_variant_of_the_append_has_its_own_parts() {
         (Append::SharedHandOver, 23, [true, false, true]),
         (Append::Staged, 19, [false, false, false]),
     ] {
-        for lists in [false, expected[0]] {
-            let sql = append.sql(lists);
+        for (lists, follow_ups) in [(false, false), (expected[0], false), (expected[0], true)] {
+            let sql = append.sql(lists, follow_ups);
             assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
             let parts = ["handed_over", "queen.log_age_lists", "queen.append_shared"].map(|part| sql.contains(part));
             assert_eq!((parts, sql.contains("queen.leases")), (expected, lists), "{sql}");

@@ -44,4 +44,4 @@ pub mod options;
 pub mod owners;
 pub mod queues;
 pub mod removal;
-pub(in crate::broker) mod staged_wait;
+pub mod staged_wait;

@@ -16,7 +16,7 @@ use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::messages::headers::Headers;
-use crate::broker::messages::packed::Packed;
+use crate::broker::messages::packed::{Packed, StagedOrder};
 use crate::broker::messages::segment::Frame;
 use crate::broker::push::JobError;
 use crate::broker::push::job::{Origin, PushJob};
@@ -134,6 +134,7 @@ impl DeadLetters {
                 Err(ref error @ JobError::Failed(ref cause)) if cause.may_succeed_later() => {
                     return Err(ReplayError::Transient(error.text().to_string()));
                 }
+                Err(error @ JobError::BehindStaged(_)) => return Err(ReplayError::Transient(error.text().to_string())),
                 Err(error) => return Err(ReplayError::Refused(error.text().to_string())),
                 Ok(items) => items.into_iter().next(),
             };
@@ -182,7 +183,8 @@ impl DeadLetters {
             payload: sealed.as_deref().unwrap_or(&plain),
             headers: Some(headers.as_str()),
         };
-        let mut packed = Packed { has_provisional_ids: true, ..Packed::default() };
+        let staged_order = StagedOrder::of(to.options.ordered, std::iter::once(frame.headers));
+        let mut packed = Packed { has_provisional_ids: true, staged_order, ..Packed::default() };
         packed.add(&frame, frame.transaction_hash());
         Ok(packed)
     }

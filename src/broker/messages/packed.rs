@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use super::headers;
 use super::segment::{self, Frame};
 use crate::ids::{Offset, TransactionHash};
 use crate::store::messages::hashes::HashesSince;
@@ -28,6 +29,34 @@ pub struct Packed {
     pub has_generated_keys: bool,
     /// Set once a worker has postponed these messages (`hash_search.rs`).
     pub searched: Option<Box<Searched>>,
+    pub staged_order: StagedOrder,
+}
+
+/// Whether messages must follow those that `queen.push` has committed to their partition (`catalog/staged_wait.rs`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StagedOrder {
+    #[default]
+    Free,
+    /// They must, because the queue is ordered.
+    Ordered,
+    /// They must on any queue, because one of them is a follow-up.
+    FollowUp,
+    /// They have waited for all such messages.
+    Awaited,
+}
+
+impl StagedOrder {
+    pub fn of<'a>(is_ordered: bool, headers: impl Iterator<Item = Option<&'a str>>) -> StagedOrder {
+        match headers.flatten().any(headers::waits_for_earlier) {
+            true => StagedOrder::FollowUp,
+            false if is_ordered => StagedOrder::Ordered,
+            false => StagedOrder::Free,
+        }
+    }
+
+    pub fn needs_check(self) -> bool {
+        matches!(self, StagedOrder::Ordered | StagedOrder::FollowUp)
+    }
 }
 
 /// The progress of a duplicate check that is too long for one flush.

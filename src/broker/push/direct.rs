@@ -2,6 +2,7 @@
 
 use super::{JobError, Producer, PushItem, PushPath, PushResult, count_by_queue, group_items, meter, record};
 use crate::broker::catalog::queues::Queue;
+use crate::broker::catalog::staged_wait::BEHIND_STAGED;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{TenantId, message_ids};
 
@@ -22,6 +23,7 @@ impl PushPath {
                 Ok(_) => record(&mut results, group, &ids, outcome),
                 Err(JobError::QueueGone) => return Ok(None),
                 Err(JobError::Failed(error)) => return Err(error.into()),
+                Err(JobError::BehindStaged(_)) => return Err(BrokerError::overloaded(BEHIND_STAGED, 1)),
                 Err(JobError::Unknown { .. }) => return Err(BrokerError::OutcomeUnknown),
                 Err(error) => return Err(BrokerError::Failed(error.text().to_string())),
             }

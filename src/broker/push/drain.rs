@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use chrono::DateTime;
 use futures_util::{StreamExt, stream};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -30,8 +29,7 @@ use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
-use crate::broker::messages::headers;
-use crate::broker::messages::packed::Packed;
+use crate::broker::messages::packed::{Packed, StagedOrder};
 use crate::broker::messages::segment::Frame;
 use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
@@ -72,8 +70,6 @@ const CONCURRENT_PARTITIONS: usize = 64;
 const COPIES: usize = 7;
 /// How often the drain checks for spool files that other brokers have left behind.
 const TAKE_OVER_INTERVAL: Duration = Duration::from_secs(5);
-/// How far the time of a record may be behind the database's clock, from which it was estimated.
-const CLOCK_ERROR_MICROS: i64 = 1_000_000;
 
 /// The background task that moves spooled messages into PostgreSQL.
 #[derive(Clone, Debug)]
@@ -359,7 +355,6 @@ impl Drain {
         records: &[Record],
         held: &Held,
     ) -> Result<(), Refusal> {
-        self.check_follow_ups(name, records).await?;
         let packed = self.pack(queue, records).map_err(Refusal::Transient)?;
         let tried: Vec<Option<Offset>> = records.iter().map(|record| record.header.tried.map(Offset)).collect();
         let (reply, outcome) = oneshot::channel();
@@ -400,22 +395,10 @@ impl Drain {
         Ok(())
     }
 
-    /// Holds back a follow-up while its partition has earlier messages from `queen.push` that are not stored yet.
-    async fn check_follow_ups(&self, name: &PartitionName, records: &[Record]) -> Result<(), Refusal> {
-        let is_follow_up = |record: &&Record| record.header.headers.as_deref().is_some_and(headers::waits_for_earlier);
-        let Some(last) = records.iter().rfind(is_follow_up) else { return Ok(()) };
-        let cutoff = DateTime::from_timestamp_micros(self.accepted_us(last).saturating_add(CLOCK_ERROR_MICROS));
-        let partitions = [(name.queue.name.as_str(), name.partition.as_str())];
-        match self.store.staged_by(name.queue.tenant, &partitions, cutoff).await {
-            Ok(None) => Ok(()),
-            Ok(Some(_)) => Err(Refusal::Transient("a follow-up waits for earlier messages from queen.push".into())),
-            Err(error) => Err(Refusal::of(&error)),
-        }
-    }
-
     fn pack(&self, queue: &Queue, records: &[Record]) -> Result<Packed, String> {
         let encrypt = queue.options.encryption_enabled;
-        let mut packed = Packed::default();
+        let headers = records.iter().map(|record| record.header.headers.as_deref());
+        let mut packed = Packed { staged_order: StagedOrder::of(queue.options.ordered, headers), ..Packed::default() };
         for record in records {
             let header = &record.header;
             let opened = match header.sealing {

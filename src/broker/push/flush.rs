@@ -93,6 +93,8 @@ async fn flush_once(
     making: PartitionCreation,
 ) -> StoreResult<Flushed> {
     let keys = batches.iter().map(|batch| batch.key.clone()).collect();
+    let needs_check = batches.iter().flat_map(|batch| &batch.jobs).any(|job| job.packed.staged_order.needs_check());
+    let opening = opening.checking_staged(needs_check);
     let append = Append::begin(store, writing, &mut memory.hashes, keys, &[], opening, making).await?;
     let mut append = append.with_tails(memory.tails.as_mut());
     return_postponed(&mut append, batches).await?;
@@ -131,25 +133,36 @@ fn parts_of(batches: &[PartitionBatch]) -> Vec<Part<'_>> {
     (0..).zip(batches).flat_map(|(nth, batch)| batch.jobs.iter().map(move |job| part_of(nth, job))).collect()
 }
 
-/// Removes the pushes whose duplicate check would delay the others, and returns them to their submitters. The spool and
-/// SQL pushes keep their order, because they submit only one job at a time for each partition.
+/// Removes the pushes that would overtake staged messages, or whose duplicate check would delay the others, and returns
+/// them to their submitters. The spool and SQL pushes keep their order, because they submit only one job at a time for
+/// each partition.
 async fn return_postponed(append: &mut Append<'_>, batches: &mut [PartitionBatch]) -> StoreResult<()> {
+    for PartitionBatch { key, jobs } in &mut *batches {
+        if append.tx().has_staged(key) {
+            let behind = jobs.extract_if(.., |job| job.packed.staged_order.needs_check());
+            behind.for_each(|job| send_back(job, JobError::BehindStaged));
+        }
+    }
     let postponed = append.parts_to_postpone(&parts_of(batches)).await?;
     if postponed.is_empty() {
         return Ok(());
     }
     let mut reasons = (0..).map(|index| postponed.get(&index));
     for batch in batches {
-        for mut job in std::mem::take(&mut batch.jobs) {
+        for job in std::mem::take(&mut batch.jobs) {
             if let Some(reason) = reasons.next().flatten() {
-                let reply = std::mem::replace(&mut job.reply, oneshot::channel().0);
-                let _ = reply.send(Err(JobError::Postponed(Box::new(job), *reason)));
+                send_back(job, |job| JobError::Postponed(job, *reason));
             } else {
                 batch.jobs.push(job);
             }
         }
     }
     Ok(())
+}
+
+fn send_back(mut job: PushJob, error: impl FnOnce(Box<PushJob>) -> JobError) {
+    let reply = std::mem::replace(&mut job.reply, oneshot::channel().0);
+    let _ = reply.send(Err(error(Box::new(job))));
 }
 
 /// After a commit with an unknown outcome, records in each push the offsets where its messages may now be stored.

@@ -9,6 +9,7 @@ use super::job::{JobOutcome, Origin, PushJob, StoredItem};
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::append::{GuardedAppend, Part, Partition, Stored};
+use crate::broker::messages::packed::StagedOrder;
 use crate::broker::ready::ReadyIndex;
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::{Store, StoreError, StoreResult};
@@ -179,6 +180,7 @@ async fn include_read(
 /// Whether the batch holds only first attempts of ordinary pushes, and fits into the statement.
 fn is_plain(batch: &PartitionBatch) -> bool {
     batch.jobs.iter().all(|job| job.origin == Origin::Push && job.tried.is_empty())
+        && batch.jobs.iter().all(|job| job.packed.staged_order != StagedOrder::Awaited)
         && GuardedAppend::can_hold(batch.jobs.iter().map(|job| &job.packed))
 }
 

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use chrono::{DateTime, Utc};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use crate::broker::catalog::staged_wait::BEHIND_STAGED;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::messages::hash_search::Postponed;
 use crate::broker::messages::packed::Packed;
@@ -13,6 +15,9 @@ use crate::store::StoreError;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::spool::SpoolMark;
 use crate::store::staged::StagedKey;
+
+/// The assumed error of a spooled message's time, which the broker has converted to the database's clock.
+const CLOCK_ERROR_MICROS: i64 = 1_000_000;
 
 /// Where the messages of a push come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +49,12 @@ impl Origin {
     /// Returns the id of the dead letter that is being replayed, if any.
     pub fn dead_letter(&self) -> Option<Uuid> {
         if let Origin::DeadLetter { id, .. } = self { Some(*id) } else { None }
+    }
+
+    /// For spooled messages, the latest time at which the last one can have been accepted.
+    pub fn spooled_by(&self) -> Option<DateTime<Utc>> {
+        let Origin::Spool { accepted_us, .. } = self else { return None };
+        DateTime::from_timestamp_micros(accepted_us.iter().max()?.saturating_add(CLOCK_ERROR_MICROS))
     }
 
     /// Returns whether the messages were accepted earlier, and wait in the spool or in `queen.staged_messages`.
@@ -86,6 +97,9 @@ pub struct StoredItem {
 pub enum JobError {
     /// The worker has returned the job, because its duplicate check would take long. `PushFusion::outcome` handles this.
     Postponed(Box<PushJob>, Postponed),
+    /// The worker has returned the job, because its partition has messages from `queen.push` that must be stored first.
+    /// After `PushFusion::follow_staged`, it means that they were not stored in time.
+    BehindStaged(Box<PushJob>),
     /// The queue was deleted, or had encryption enabled, after the messages were encoded. The caller must look up the
     /// queue again.
     QueueGone,
@@ -108,10 +122,16 @@ pub enum JobError {
 }
 
 impl JobError {
+    /// The error of a job that its worker has dropped.
+    pub(super) fn stopped() -> JobError {
+        JobError::Refused("the push flush stopped".into())
+    }
+
     /// Returns the error text for the client.
     pub fn text(&self) -> Arc<str> {
         match self {
             JobError::Postponed(..) => "the check for duplicates did not finish".into(),
+            JobError::BehindStaged(_) => BEHIND_STAGED.into(),
             JobError::QueueGone => "the queue is being deleted".into(),
             JobError::LetterGone => "the dead letter no longer exists".into(),
             JobError::Superseded => "the partition has a later message".into(),

@@ -12,7 +12,6 @@ pub mod destinations;
 mod direct;
 pub mod drain;
 pub mod flush;
-mod follow_ups;
 mod guarded;
 mod hand_over;
 pub mod job;
@@ -21,6 +20,7 @@ pub mod shards;
 mod side_flush;
 pub mod spill;
 
+use std::iter::repeat;
 use std::sync::Arc;
 
 use foldhash::{HashMap, HashMapExt};
@@ -33,14 +33,12 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
-use crate::broker::messages::headers;
-use crate::broker::messages::packed::Packed;
+use crate::broker::messages::packed::{Packed, StagedOrder};
 use crate::broker::messages::segment::Frame;
 use crate::broker::spool::Spool;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{Offset, QueueName, TenantId, message_ids};
 use crate::pinning;
-use crate::store::Store;
 use crate::store::messages::partitions::PartitionKey;
 pub use job::{JobError, JobOutcome, StoredItem};
 use job::{Origin, PushJob};
@@ -70,11 +68,6 @@ impl PushItem<'_> {
     /// Returns the size of the payload and headers, in bytes.
     pub fn bytes(&self) -> usize {
         self.payload.len() + self.headers.map_or(0, str::len)
-    }
-
-    /// Whether the message waits for the earlier ones of its partition.
-    pub fn is_follow_up(&self) -> bool {
-        self.headers.is_some_and(headers::waits_for_earlier)
     }
 }
 
@@ -139,7 +132,6 @@ const FRAME_BYTES_USUAL: usize = 60;
 /// The components that serve pushes on one broker.
 #[derive(Clone, Debug)]
 pub struct PushPath {
-    store: Store,
     queues: QueueDirectory,
     fusion: PushFusion,
     encryption: Encryption,
@@ -165,14 +157,13 @@ impl PartitionItems<'_> {
 
 impl PushPath {
     pub fn new(
-        store: Store,
         queues: QueueDirectory,
         fusion: PushFusion,
         encryption: Encryption,
         spool: Spool,
         activity: Arc<Activity>,
     ) -> PushPath {
-        PushPath { store, queues, fusion, encryption, spool, activity }
+        PushPath { queues, fusion, encryption, spool, activity }
     }
 
     /// Returns the push workers, which the caller must run as background tasks.
@@ -210,10 +201,6 @@ impl PushPath {
         let mut minted = message_ids(items.len());
         let (mut groups, followers) = group_items(items);
         let mut results: Vec<Option<PushResult>> = vec![None; items.len()];
-        let mut delayed = Vec::new();
-        if items.iter().any(PushItem::is_follow_up) {
-            delayed = Box::pin(self.take_early_follow_ups(items, &mut groups, producer.tenant)).await;
-        }
         // If this broker has spooled earlier messages of a partition, new ones must follow them through the spool.
         let holds = |group: &PartitionItems<'_>| self.spool.holds(producer.queue(group.queue), group.partition);
         let mut behind: Vec<_> = groups.extract_if(.., |group| holds(group)).collect();
@@ -223,7 +210,7 @@ impl PushPath {
         // The items to spool, as (index, offset). The offset is where the item may already be stored, if the response
         // to a COMMIT was lost.
         let mut to_spool: Vec<(usize, Option<Offset>)> =
-            behind.iter().chain(&delayed).flat_map(|group| group.items.iter().map(|index| (*index, None))).collect();
+            behind.iter().flat_map(|group| group.items.iter().map(|index| (*index, None))).collect();
         let mut fence = None;
         for attempt in 0..=QUEUE_GONE_RETRIES {
             pinning::unpin();
@@ -269,6 +256,10 @@ impl PushPath {
                         self.spool.set_database_unavailable(true);
                         group.items.iter().zip(ids).for_each(|(index, id)| minted[*index] = id);
                         to_spool.extend(group.items.iter().copied().zip(tried));
+                    }
+                    Err(JobError::BehindStaged(job)) => {
+                        group.items.iter().zip(job.packed.ids).for_each(|(index, id)| minted[*index] = id);
+                        to_spool.extend(group.items.iter().copied().zip(job.tried.into_iter().chain(repeat(None))));
                     }
                     outcome => {
                         if let Err(JobError::Failed(error)) = &outcome {
@@ -369,12 +360,11 @@ impl PushPath {
         for outcome in waiting {
             outcomes.push(match outcome {
                 Err(error) => Err(error),
-                Ok(outcome) => self
-                    .fusion
-                    .outcome(outcome)
-                    .await
-                    .unwrap_or_else(|_| Err(JobError::Refused("the push flush stopped".into()))),
+                Ok(outcome) => self.fusion.receive(outcome).await.unwrap_or_else(|_| Err(JobError::stopped())),
             });
+        }
+        if outcomes.iter().any(|outcome| matches!(outcome, Err(JobError::BehindStaged(_)))) {
+            Box::pin(self.fusion.follow_staged(&mut outcomes)).await;
         }
         outcomes
     }
@@ -393,6 +383,7 @@ pub fn pack_group(
     let encrypt = queue.options.encryption_enabled;
     let body = Vec::with_capacity(group.bytes(items) + group.items.len() * FRAME_BYTES_USUAL);
     let mut packed = Packed { body, has_provisional_ids: true, ..Packed::with_capacity(group.items.len()) };
+    packed.staged_order = StagedOrder::of(queue.options.ordered, group.items.iter().map(|index| items[*index].headers));
     let mut trace = Uuid::encode_buffer();
     for index in &group.items {
         let item = &items[*index];

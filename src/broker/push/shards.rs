@@ -2,9 +2,8 @@
 //!
 //! Partitions are divided among a fixed set of *shards*, each a queue with one worker. An idle worker writes
 //! immediately, and pushes that arrive meanwhile form the next transaction. A partition always belongs to the same
-//! shard, so its pushes commit in arrival order, unless one is postponed (`messages/hash_search.rs`).
-//! After the commit, the worker wakes waiting consumers, notifies the
-//! other brokers, and responds to the producers.
+//! shard, so its pushes commit in arrival order, unless one is postponed (`messages/hash_search.rs`) or waits for staged
+//! messages. After the commit, the worker wakes waiting consumers, notifies the other brokers, and responds to the producers.
 //!
 //! Partitions that need a read or a lock are written concurrently with the others (`side_flush.rs`).
 //!
@@ -21,12 +20,14 @@ use super::guarded::{self, Attempt, GuardedFlush};
 use super::job::{JobError, JobOutcome, Origin, PushJob};
 use super::side_flush::SideFlush;
 use crate::broker::ack::undelivered::LeaseReturns;
+use crate::broker::catalog::staged_wait::StagedWaits;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, applies_to_each_job};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::append::{GuardedAppend, Tails, WriteContext};
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::hash_search::{HashSearcher, HashSearches, Postponed};
 use crate::broker::messages::meter::meter;
+use crate::broker::messages::packed::StagedOrder;
 use crate::broker::notify::announcer::Announcer;
 use crate::config::PushConfig;
 use crate::store::messages::segments::AppendTxOptions;
@@ -54,6 +55,7 @@ const COMMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct PushFusion {
     shards: Arc<[PushShard]>,
     searches: HashSearches,
+    staged_waits: StagedWaits,
 }
 
 /// The queue of pushes for a subset of the partitions, with the single worker that writes them.
@@ -82,12 +84,17 @@ impl PushFusion {
             arrivals: Arc::default(),
         };
         let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard(), bounds)).collect();
-        PushFusion { shards, searches: HashSearcher::intake(store.clone()) }
+        PushFusion { shards, searches: HashSearcher::intake(store.clone()), staged_waits: StagedWaits::over(store) }
     }
 
     /// Returns the queue of searches for duplicates, whose workers the caller must run as background tasks.
     pub fn searches(&self) -> &HashSearches {
         &self.searches
+    }
+
+    /// Returns the polls for staged messages, whose worker the caller must run as a background task.
+    pub fn staged_waits(&self) -> &StagedWaits {
+        &self.staged_waits
     }
 
     /// Returns the push workers, which the caller must run as background tasks.
@@ -105,9 +112,48 @@ impl PushFusion {
         Ok(())
     }
 
-    /// Waits for the outcome of a submitted push, and submits it again whenever its worker postpones it. An error means that
-    /// the worker stopped.
-    pub async fn outcome(&self, mut receiver: oneshot::Receiver<JobOutcome>) -> Result<JobOutcome, RecvError> {
+    /// Waits for the final outcome of a submitted push. An error means that the worker stopped.
+    pub async fn outcome(&self, receiver: oneshot::Receiver<JobOutcome>) -> Result<JobOutcome, RecvError> {
+        let mut outcome = self.receive(receiver).await?;
+        if matches!(outcome, Err(JobError::BehindStaged(_))) {
+            Box::pin(self.follow_staged(std::slice::from_mut(&mut outcome))).await;
+        }
+        Ok(outcome)
+    }
+
+    /// Waits for the staged messages of the jobs that were returned because of them, and replaces these outcomes with those
+    /// of a second attempt. The jobs of one request share the wait.
+    pub(super) async fn follow_staged(&self, outcomes: &mut [JobOutcome]) {
+        let (mut keys, mut accepted) = (Vec::new(), None);
+        for outcome in &*outcomes {
+            if let Err(JobError::BehindStaged(job)) = outcome {
+                keys.push(job.key.clone());
+                accepted = job.origin.spooled_by();
+            }
+        }
+        let held_back = match self.staged_waits.held_back(keys, accepted).await {
+            Ok(held_back) => held_back,
+            Err(error) => return tracing::debug!(%error, "could not wait for the staged messages before a push"),
+        };
+        let mut submitted = Vec::new();
+        for outcome in outcomes {
+            match std::mem::replace(outcome, Err(JobError::stopped())) {
+                Err(JobError::BehindStaged(mut job)) if !held_back.contains(&job.key) => {
+                    job.packed.staged_order = StagedOrder::Awaited;
+                    submitted.push((outcome, self.submit_again(*job).await));
+                }
+                other => *outcome = other,
+            }
+        }
+        for (outcome, receiver) in submitted {
+            if let Ok(received) = self.receive(receiver).await {
+                *outcome = received;
+            }
+        }
+    }
+
+    /// Waits for the worker's response to a push, and submits the push again whenever the worker postpones it.
+    pub(super) async fn receive(&self, mut receiver: oneshot::Receiver<JobOutcome>) -> Result<JobOutcome, RecvError> {
         loop {
             match receiver.await? {
                 // Boxing this rare path keeps the future of every push small.
@@ -119,6 +165,10 @@ impl PushFusion {
 
     async fn resubmit(&self, mut job: PushJob, reason: Postponed) -> oneshot::Receiver<JobOutcome> {
         self.searches.prepare(&mut job.packed, reason).await;
+        self.submit_again(job).await
+    }
+
+    async fn submit_again(&self, job: PushJob) -> oneshot::Receiver<JobOutcome> {
         let (reply, receiver) = oneshot::channel();
         // A job that cannot be queued is dropped, which closes `reply`.
         let _ = self.submit(PushJob { reply, ..job }).await;

@@ -316,6 +316,8 @@ pub enum Verdict {
     Search(Vec<usize>),
     /// Not executed, because the duplicate check would take long for these indexes of `Job::checked_mut`.
     Postponed(Vec<(usize, Postponed)>),
+    /// Not executed, because these partitions have messages from `queen.push` that must be stored first.
+    BehindStaged(Vec<PartitionKey>),
     /// Rolled back because a queue was deleted or has enabled encryption. The caller must reload its queues and retry.
     QueueGone,
     /// Rolled back because another database session has locked a cursor, key or timer that the request needs. The

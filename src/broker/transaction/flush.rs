@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::bundle::{Job, Refusal, StateResults, Verdict};
+use super::bundle::{Job, PushPart, Refusal, StateResults, Verdict};
 use super::decide::{Decider, Evaluation, PartEffect, part_in, signals_below};
 use super::meter::meter;
 use super::{delayed, letters};
@@ -25,7 +25,6 @@ use crate::broker::messages::append::{self, Append, Finished, LostCommit, Part, 
 use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupMemory;
-use crate::broker::messages::hash_search::Postponed;
 use crate::broker::streams::changes::{self as shards, Shards};
 use crate::broker::streams::cycle::{CycleAck, CycleResult};
 use crate::broker::timers::changes::{self as timers, Timers};
@@ -109,6 +108,8 @@ async fn flush_once(
     let FlushContext { writing, memory_budget: room, read_bytes_max, streams, encryption } = tools;
     let names: BTreeSet<NameLock> = jobs.iter().flat_map(|job| names_of(job)).collect();
     let names = Vec::from_iter(names);
+    let needs_check = jobs.iter().flat_map(|job| &job.pushes).any(|part| part.packed.staged_order.needs_check());
+    let opening = opening.checking_staged(needs_check);
     let mut append = Append::begin(store, writing, memory, partitions, &names, opening, making).await?;
     let mut postponed = look_up_or_postpone(&mut append, jobs).await?;
     let mut state = Decider::new(append);
@@ -141,7 +142,7 @@ async fn flush_once(
     for (nth, (job, is_busy)) in jobs.iter().zip(&is_busy).enumerate() {
         let mut counts = Vec::new();
         if *is_busy {
-            verdicts.push(postponed.remove(&nth).map_or(Verdict::Busy, Verdict::Postponed));
+            verdicts.push(postponed.remove(&nth).unwrap_or(Verdict::Busy));
             acked.push(counts);
             continue;
         }
@@ -240,14 +241,18 @@ async fn flush_once(
     Ok(Flushed { verdicts, landed, changes, acked, timers })
 }
 
-/// Runs the duplicate check, except for the requests for which it would take long. Returns the postponed pushes of each such
-/// request, by its index.
-async fn look_up_or_postpone(
-    append: &mut Append<'_>,
-    jobs: &[&Job],
-) -> StoreResult<BTreeMap<usize, Vec<(usize, Postponed)>>> {
+/// Runs the duplicate check, except for the requests for which it would take long, and those that would overtake staged
+/// messages. Returns the verdict of each such request, by its index.
+async fn look_up_or_postpone(append: &mut Append<'_>, jobs: &[&Job]) -> StoreResult<BTreeMap<usize, Verdict>> {
+    let mut postponed = BTreeMap::new();
     let (mut parts, mut owners): (Vec<Part<'_>>, Vec<(usize, usize)>) = Default::default();
     for (nth, job) in jobs.iter().enumerate() {
+        let is_behind = |push: &&PushPart| push.packed.staged_order.needs_check() && append.tx().has_staged(&push.key);
+        let behind: Vec<PartitionKey> = job.pushes.iter().filter(is_behind).map(|push| push.key.clone()).collect();
+        if !behind.is_empty() {
+            postponed.insert(nth, Verdict::BehindStaged(behind));
+            continue;
+        }
         let pushed = job.pushes.iter().map(|push| part_in(append, push));
         for (index, part) in pushed.chain(job.delayed.iter().map(|ids| ids.part_in(append))).enumerate() {
             if let Some(part) = part {
@@ -256,10 +261,11 @@ async fn look_up_or_postpone(
             }
         }
     }
-    let mut postponed: BTreeMap<usize, Vec<(usize, Postponed)>> = BTreeMap::new();
     for (part, reason) in append.parts_to_postpone(&parts).await? {
         let (nth, index) = owners[part];
-        postponed.entry(nth).or_default().push((index, reason));
+        if let Verdict::Postponed(reasons) = postponed.entry(nth).or_insert(Verdict::Postponed(Vec::new())) {
+            reasons.push((index, reason));
+        }
     }
     let mut owners = owners.into_iter();
     parts.retain(|_| owners.next().is_some_and(|(nth, _)| !postponed.contains_key(&nth)));

@@ -10,7 +10,7 @@
 //! of its cursors, or if finding its acked messages needs a longer search. It then waits or searches without holding
 //! locks, and joins a later batch.
 //!
-//! Bundles are never spooled, and never overtake spooled messages of the same partition.
+//! Bundles are never spooled, and never overtake spooled or staged messages of the same partition.
 
 pub mod bundle;
 pub mod decide;
@@ -33,9 +33,11 @@ use crate::broker::ack::resolve::search::Search;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::catalog::staged_wait::StagedWaits;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_search::HashSearches;
+use crate::broker::messages::packed::StagedOrder;
 use crate::broker::push::{Producer, distinct_queues, group_items, pack_group};
 use crate::broker::spool::Spool;
 use crate::broker::unordered::Unordered;
@@ -70,6 +72,7 @@ pub struct TransactionPath {
     pub search: Search,
     /// Searches for the pushed transaction ids that the deduplication cache does not cover.
     pub hash_searches: HashSearches,
+    pub staged_waits: StagedWaits,
     pub unordered: Unordered,
     /// A transaction waits for its partitions' spooled messages to be stored, so that it does not overtake them.
     pub spool: Spool,
@@ -171,7 +174,7 @@ impl TransactionPath {
                     Verdict::NoDatabase => return Err(StoreError::no_response("transaction").into()),
                     Verdict::Fenced(fence) => return Err(BrokerError::Fenced(fence)),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
-                    Verdict::Busy | Verdict::Postponed(_) => {
+                    Verdict::Busy | Verdict::Postponed(_) | Verdict::BehindStaged(_) => {
                         let text = "QTXN timed out waiting for a cursor, key or timer that another transaction has locked; transaction rolled back";
                         return Ok(Err(Refusal::Database(text.into())));
                     }
@@ -312,6 +315,12 @@ impl TransactionPath {
                             Box::pin(self.hash_searches.prepare(packed, reason)).await;
                         }
                     }
+                    job = returned;
+                    continue;
+                }
+                (mut returned, Verdict::BehindStaged(partitions)) => {
+                    Box::pin(self.staged_waits.before_write(partitions)).await?;
+                    returned.pushes.iter_mut().for_each(|part| part.packed.staged_order = StagedOrder::Awaited);
                     job = returned;
                     continue;
                 }

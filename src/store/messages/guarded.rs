@@ -32,6 +32,8 @@ pub struct GuardedSegment<'a> {
     /// The state of the partition when this broker last wrote or read it.
     pub expected: &'a LockedPartition,
     pub segment: &'a NewSegment,
+    /// Whether staged messages must be checked for even if the queue is unordered. A shared append cannot do that.
+    pub has_follow_ups: bool,
 }
 
 /// A lease on newly pushed messages, which the push statement takes on behalf of a waiting pop. It is granted only if
@@ -113,12 +115,13 @@ impl Append {
     }
 
     /// `lists` says whether a lease covers several partitions, and so needs a row in `queen.leases`.
-    pub(in crate::store) fn sql(self, lists: bool) -> &'static str {
-        static VARIANTS: [OnceLock<String>; 12] = [const { OnceLock::new() }; 12];
-        VARIANTS[2 * self as usize + usize::from(lists)].get_or_init(|| {
+    pub(in crate::store) fn sql(self, lists: bool, follow_ups: bool) -> &'static str {
+        static VARIANTS: [OnceLock<String>; 24] = [const { OnceLock::new() }; 24];
+        VARIANTS[4 * self as usize + 2 * usize::from(follow_ups) + usize::from(lists)].get_or_init(|| {
             let variables = [
                 ("hands_over", self.hands_over()),
                 ("lists", lists),
+                ("follow_ups", follow_ups),
                 ("registers", self == Append::Register),
                 ("shared", self.is_shared()),
                 ("staged", self == Append::Staged),
@@ -216,7 +219,8 @@ impl Store {
                 .value(LIST_MAX as i64);
             rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
         }
-        let sql = append.sql(leases.iter().any(|lease| self.ids().scope_of(lease.lease_id) == LeaseScope::Many));
+        let lists = leases.iter().any(|lease| self.ids().scope_of(lease.lease_id) == LeaseScope::Many);
+        let sql = append.sql(lists, rows.iter().any(|row| row.has_follow_ups));
         let mut commit = GuardedCommit::default();
         let written: StoreResult<Vec<WrittenRow>> = if append.is_shared() {
             let placements = &mut commit.placements;

@@ -74,6 +74,7 @@ pub(in crate::store) struct LockedRow {
     /// The row's `ctid`, as text.
     pub address: String,
     pub last_write_at: DateTime<Utc>,
+    pub has_staged: bool,
 }
 
 positional_row! {
@@ -83,6 +84,7 @@ positional_row! {
         name: String,
         dedup_window_seconds: i32,
         encryption_enabled: bool,
+        has_staged: bool,
         id: i64,
         address: String,
         last_offset: i64,
@@ -176,11 +178,13 @@ impl Store {
 pub(in crate::store) async fn lock(
     tx: &mut Connection,
     keys: &[PartitionKey],
+    checks_staged: bool,
 ) -> StoreResult<Vec<(LockedPartition, LockedRow)>> {
     let (queues, names): (Vec<i32>, Vec<&str>) = keys.iter().map(|k| (k.queue.0, k.name.as_str())).unzip();
     let rows: Vec<LockResult> = sqlx::query_as(sql_file!("lock_partitions"))
         .bind(queues)
         .bind(names)
+        .bind(checks_staged)
         .fetch_all(tx)
         .timed("locking partitions")
         .await?;
@@ -197,46 +201,53 @@ pub(in crate::store) async fn lock(
             last_id: row.last_id,
             read_at: row.asked_at,
         };
-        (partition, LockedRow { address: row.address, last_write_at: row.last_write_at })
+        (partition, LockedRow { address: row.address, last_write_at: row.last_write_at, has_staged: row.has_staged })
     };
     Ok(rows.into_iter().map(locked).collect())
 }
 
-/// Allocates ids for partitions that this transaction will create, and locks their queues against deletion.
+/// Allocates ids for partitions that this transaction will create, and locks their queues against deletion. Each comes with
+/// whether it has staged messages, if `checks_staged` is set.
 ///
 /// Returns `None` if a queue is deleted or locked. Waiting for the queue could deadlock, because a transaction that
 /// deletes a queue may wait for its partitions.
 pub(in crate::store) async fn allot(
     tx: &mut Connection,
     keys: &[PartitionKey],
-) -> StoreResult<Option<Vec<LockedPartition>>> {
+    checks_staged: bool,
+) -> StoreResult<Option<Vec<(LockedPartition, bool)>>> {
     let mut queues: Vec<i32> = keys.iter().map(|key| key.queue.0).collect();
     queues.sort_unstable();
     queues.dedup();
-    /// A result row holds either a queue's id and options (first four columns), or a new partition id (last column).
-    type Row = (Option<i32>, Option<i32>, Option<bool>, Option<i64>, Option<i64>);
+    /// A result row holds either a queue's id and options (first four columns), or describes a new partition.
+    type Row = (Option<i32>, Option<i32>, Option<bool>, Option<i64>, bool, Option<i64>);
     let rows: Vec<Row> = sqlx::query_as(
         "WITH kept AS MATERIALIZED ( \
-           SELECT id, dedup_window_seconds, encryption_enabled, initial_offset FROM queen.queues \
+           SELECT id, tenant, name, dedup_window_seconds, encryption_enabled, initial_offset FROM queen.queues \
            WHERE id = ANY($1) AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE SKIP LOCKED) \
-         SELECT id, dedup_window_seconds, encryption_enabled, initial_offset, NULL::bigint FROM kept \
-         UNION ALL SELECT NULL, NULL, NULL, NULL, nextval('queen.log_partitions_id_seq') FROM generate_series(1, $2)",
+         SELECT id, dedup_window_seconds, encryption_enabled, initial_offset, false, NULL::bigint FROM kept \
+         UNION ALL SELECT NULL, NULL, NULL, NULL, $4::boolean AND u.queue = ANY (ARRAY (SELECT id FROM kept q \
+             WHERE EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name OFFSET 0))) \
+             AND queen.has_staged(u.queue, u.name), nextval('queen.log_partitions_id_seq') \
+           FROM unnest($2::int[], $3::text[]) AS u (queue, name)",
     )
     .bind(&queues)
-    .bind(keys.len() as i64)
+    .bind(keys.iter().map(|key| key.queue.0).collect::<Vec<_>>())
+    .bind(keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>())
+    .bind(checks_staged)
     .fetch_all(tx)
     .timed("creating partitions")
     .await?;
     let options_of =
-        |&(queue, window, encrypts, initial_offset, _): &Row| Some((queue?, (window?, encrypts?, initial_offset?)));
+        |&(queue, window, encrypts, initial_offset, ..): &Row| Some((queue?, (window?, encrypts?, initial_offset?)));
     let options: HashMap<i32, (i32, bool, i64)> = rows.iter().filter_map(options_of).collect();
     if options.len() < queues.len() {
         return Ok(None);
     }
-    let ids = rows.into_iter().filter_map(|(.., id)| id.map(PartitionId));
-    let new = |(id, key): (PartitionId, &PartitionKey)| {
+    let ids = rows.into_iter().filter_map(|(.., has_staged, id)| Some((PartitionId(id?), has_staged)));
+    let new = |((id, has_staged), key): ((PartitionId, bool), &PartitionKey)| {
         let (window_seconds, encrypts, initial_offset) = options.get(&key.queue.0).copied().unwrap_or_default();
-        LockedPartition {
+        let partition = LockedPartition {
             id,
             key: key.clone(),
             last_offset: Offset(initial_offset - 1),
@@ -247,7 +258,8 @@ pub(in crate::store) async fn allot(
             last_write_at: DateTime::<Utc>::MIN_UTC,
             last_id: None,
             read_at: DateTime::<Utc>::MIN_UTC,
-        }
+        };
+        (partition, has_staged)
     };
     Ok(Some(ids.zip(keys).map(new).collect()))
 }

@@ -1,7 +1,7 @@
 //! Writes and reads segments. [`AppendTx`] is the transaction in which a push locks its partitions and stores messages.
 //! Other modules add their own writes to that transaction.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
@@ -86,6 +86,7 @@ pub struct AppendTx {
     rows: HashMap<PartitionId, LockedRow>,
     /// Partitions that will be created if this transaction stores messages in them, with their initial offsets.
     new: BTreeMap<PartitionKey, (PartitionId, Offset)>,
+    with_staged: HashSet<PartitionKey>,
 }
 
 /// The timeouts of an [`AppendTx`], and the names of its statements in errors and metrics.
@@ -98,6 +99,7 @@ pub struct AppendTxOptions {
     lock_timeout: Option<&'static str>,
     /// How long the session may be idle between two statements, if that should be longer than the default.
     idle_timeout: Option<&'static str>,
+    checks_staged: bool,
 }
 
 impl AppendTxOptions {
@@ -107,6 +109,7 @@ impl AppendTxOptions {
         rollback: "rollback of push",
         lock_timeout: None,
         idle_timeout: None,
+        checks_staged: false,
     };
     pub const TRANSACTION: AppendTxOptions = AppendTxOptions {
         begin: "begin of transaction",
@@ -114,11 +117,17 @@ impl AppendTxOptions {
         rollback: "rollback of transaction",
         lock_timeout: None,
         idle_timeout: None,
+        checks_staged: false,
     };
 
     /// Limits lock waits to one second, so that one locked row cannot stall all requests that share the transaction.
     pub fn with_lock_timeout(self) -> AppendTxOptions {
         AppendTxOptions { lock_timeout: Some("1s"), ..self }
+    }
+
+    /// Sets whether locking the partitions also looks for their staged messages, which [`AppendTx::has_staged`] needs.
+    pub fn checking_staged(self, checks_staged: bool) -> AppendTxOptions {
+        AppendTxOptions { checks_staged, ..self }
     }
 
     /// Lets the transaction stay idle for 30 seconds, for when the broker has slow work to do between two statements.
@@ -157,6 +166,7 @@ impl Store {
             unlisted: Vec::new(),
             rows: HashMap::new(),
             new: BTreeMap::new(),
+            with_staged: HashSet::new(),
         })
     }
 
@@ -184,9 +194,10 @@ positional_row! {
 impl AppendTx {
     /// Locks those of the partitions that exist, in id order.
     pub async fn lock_partitions(&mut self, keys: &[PartitionKey]) -> StoreResult<Vec<LockedPartition>> {
-        let locked = partitions::lock(&mut self.tx, keys).await?;
+        let locked = partitions::lock(&mut self.tx, keys, self.opening.checks_staged).await?;
         let keep = |(partition, row): (LockedPartition, LockedRow)| {
             self.unlisted.extend((!partition.is_listed).then_some(partition.id.0));
+            self.with_staged.extend(row.has_staged.then(|| partition.key.clone()));
             self.rows.insert(partition.id, row);
             partition
         };
@@ -196,9 +207,18 @@ impl AppendTx {
     /// Allocates ids for partitions that do not exist. Each is created when messages are stored in it. Returns `None`
     /// if a queue has been deleted, or is locked by a concurrent change.
     pub async fn allocate_partitions(&mut self, keys: &[PartitionKey]) -> StoreResult<Option<Vec<LockedPartition>>> {
-        let new = partitions::allot(&mut self.tx, keys).await?;
-        self.new.extend(new.iter().flatten().map(|p| (p.key.clone(), (p.id, p.last_offset.next()))));
-        Ok(new)
+        let new = partitions::allot(&mut self.tx, keys, self.opening.checks_staged).await?;
+        let keep = |(partition, has_staged): (LockedPartition, bool)| {
+            self.with_staged.extend(has_staged.then(|| partition.key.clone()));
+            self.new.insert(partition.key.clone(), (partition.id, partition.last_offset.next()));
+            partition
+        };
+        Ok(new.map(|new| new.into_iter().map(keep).collect()))
+    }
+
+    /// Whether the partition had messages from `queen.push` that were not stored yet, when this transaction locked it.
+    pub fn has_staged(&self, key: &PartitionKey) -> bool {
+        self.with_staged.contains(key)
     }
 
     /// Creates the partitions that `segments` go to, if they do not exist yet. Returns each one's first commit time.

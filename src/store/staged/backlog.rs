@@ -7,6 +7,7 @@ use chrono::{DateTime, Utc};
 use crate::ids::{QueueId, QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partitions::PartitionKey;
 
 const FINDING: &str = "looking for staged messages";
 
@@ -17,6 +18,9 @@ pub struct StagedScope<'a> {
     pub queue: Option<&'a str>,
     pub partition: Option<&'a str>,
 }
+
+/// A partition, and the time up to which its staged messages count.
+pub type StagedCutoff = (PartitionKey, Option<DateTime<Utc>>);
 
 macro_rules! last_id {
     () => {
@@ -80,20 +84,19 @@ impl Store {
         query.fetch_one(&self.pool).timed(FINDING).await
     }
 
-    /// Looks for a message in these partitions, each named with its queue, that was staged by the time `cutoff`, or at any
-    /// time. If there is one, it returns the cutoff, which is by default the database's time.
-    pub async fn staged_by(
-        &self,
-        tenant: TenantId,
-        partitions: &[(&str, &str)],
-        cutoff: Option<DateTime<Utc>>,
-    ) -> StoreResult<Option<DateTime<Utc>>> {
-        let (queues, partitions): (Vec<&str>, Vec<&str>) = partitions.iter().copied().unzip();
-        let sql = "SELECT coalesce($4, clock_timestamp()) FROM unnest($2::text[], $3::text[]) AS u (queue, partition), \
-             LATERAL (SELECT FROM queen.staged_messages s WHERE s.tenant = $1 AND s.queue = u.queue AND s.partition = u.partition \
-               AND queen.precedes(s.staged_at, $4) LIMIT 1) s LIMIT 1";
-        let query = sqlx::query_scalar(sql).bind(tenant.0).bind(queues).bind(partitions).bind(cutoff);
-        query.fetch_optional(&self.pool).timed(FINDING).await
+    /// Looks in each partition for a message that was staged by the given cutoff, or at any time. Where there is one, it
+    /// returns the cutoff, which is by default the database's time.
+    pub async fn staged_by(&self, cutoffs: &[&StagedCutoff]) -> StoreResult<Vec<Option<DateTime<Utc>>>> {
+        let query = sqlx::query_scalar(
+            "SELECT (SELECT coalesce(u.cutoff, clock_timestamp()) FROM (SELECT tenant, name FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
+                 LATERAL (SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name AND s.partition = u.partition \
+                   AND queen.precedes(s.staged_at, u.cutoff) LIMIT 1) s) \
+             FROM unnest($1::int[], $2::text[], $3::timestamptz[]) WITH ORDINALITY AS u (queue_id, partition, cutoff, nth) ORDER BY u.nth",
+        )
+        .bind(cutoffs.iter().map(|(key, _)| key.queue.0).collect::<Vec<_>>())
+        .bind(cutoffs.iter().map(|(key, _)| key.name.as_str()).collect::<Vec<_>>())
+        .bind(cutoffs.iter().map(|(_, cutoff)| *cutoff).collect::<Vec<_>>());
+        query.fetch_all(&self.pool).timed(FINDING).await
     }
 
     pub async fn count_staged_messages(&self, queue: QueueName<&str>) -> StoreResult<i64> {

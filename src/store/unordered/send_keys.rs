@@ -23,27 +23,13 @@ pub struct Sent {
     pub offset: Offset,
 }
 
-/// What a send must know before it stores its messages.
-#[derive(Debug, Default)]
-pub struct EarlierSends {
-    /// The messages that were sent within the window, by key hash.
-    pub known: HashMap<Uuid, Sent>,
-    /// Whether one of the partitions has messages from `queen.push` that no broker has stored yet.
-    pub has_staged: bool,
-}
-
 pub fn lock_of(queue: QueueName<&str>) -> NameLock {
     NameLock::of("send keys", queue.tenant, [queue.name, ""])
 }
 
 impl AppendTx {
-    /// Looks up key hashes, and the staged messages of `partitions`, in one statement.
-    pub async fn find_earlier_sends(
-        &mut self,
-        queue: &QueueRow,
-        hashes: &[Uuid],
-        partitions: &[&str],
-    ) -> StoreResult<EarlierSends> {
+    /// Returns the messages that were sent within the window, by key hash.
+    pub async fn find_earlier_sends(&mut self, queue: &QueueRow, hashes: &[Uuid]) -> StoreResult<HashMap<Uuid, Sent>> {
         let name = queue.qualified_name();
         if self.has_skipped_names_of(name.tenant) {
             // An import holds all names of the tenant, but never writes these keys. Waiting now could deadlock.
@@ -53,26 +39,18 @@ impl AppendTx {
                 return Err(StoreError::Overtaken);
             }
         }
-        // `coalesce` keeps the planner from using the index by time. A row without a hash stands for staged messages.
-        let rows: Vec<(Option<Uuid>, Option<Uuid>, i64)> = sqlx::query_as(
+        // `coalesce` keeps the planner from using the index by time.
+        let rows: Vec<(Uuid, Uuid, i64)> = sqlx::query_as(
             "SELECT u.hash, k.message_id, k.log_offset FROM unnest($2::uuid[]) AS u (hash), \
              LATERAL (SELECT * FROM queen.send_keys WHERE queue_id = $1 AND key_hash = u.hash \
-               AND coalesce(sent_at > statement_timestamp() - interval '5 minutes', false) LIMIT 1) k \
-             UNION ALL (SELECT NULL, NULL, 0 FROM unnest($5::text[]) AS p (name), \
-               LATERAL (SELECT FROM queen.staged_messages WHERE tenant = $3 AND queue = $4 AND partition = p.name LIMIT 1) s LIMIT 1)",
+               AND coalesce(sent_at > statement_timestamp() - interval '5 minutes', false) LIMIT 1) k",
         )
         .bind(queue.id.0)
         .bind(hashes)
-        .bind(name.tenant.0)
-        .bind(name.name)
-        .bind(partitions)
         .fetch_all(&mut *self.tx)
         .timed(DURING)
         .await?;
-        let has_staged = rows.iter().any(|(hash, ..)| hash.is_none());
-        let known =
-            rows.into_iter().filter_map(|(hash, id, offset)| Some((hash?, Sent { id: id?, offset: Offset(offset) })));
-        Ok(EarlierSends { known: known.collect(), has_staged })
+        Ok(rows.into_iter().map(|(hash, id, offset)| (hash, Sent { id, offset: Offset(offset) })).collect())
     }
 
     /// Stores the keys with ascending times, from which `queen.receive_order` learns the order of their messages.

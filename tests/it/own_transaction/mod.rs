@@ -13,6 +13,7 @@ mod histories;
 mod late;
 mod new_groups;
 mod order;
+mod overtaking;
 mod push;
 mod rights;
 mod slow_commits;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{call, peek, schedule};
-use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, Road, TestBroker, eventually};
 
 const MAKE_DUE: &str = "UPDATE queen.timers SET fire_at = now()";
 
@@ -98,13 +98,15 @@ async fn later_timers_do_not_overtake_one_that_another_broker_fails_to_fire() {
     db.execute(MAKE_DUE).await;
     let mut holder = db.pool.begin().await.unwrap();
     sqlx::query("DELETE FROM queen.timers WHERE key = 'k000'").execute(&mut *holder).await.unwrap();
-    let broker = crate::harness::Broker::start(&db.url, crate::harness::Road::Fused).await;
+    let broker = Broker::start(&db.url, Road::Fused).await;
     eventually(PATIENCE, async || {
         db.lock_waits("%queen.timers%").await > 0 || db.last_offset("q", "Default").await.is_some()
     })
     .await;
     holder.rollback().await.unwrap();
-    assert_fired_in_order(&broker, 0..4).await;
+    eventually(PATIENCE, async || db.last_offset("q", "Default").await == Some(3)).await;
+    let popped = broker.pop(&Pop::queue("q").all().batch(9).wait_ms(20_000)).await;
+    assert_eq!(popped.ids(), ["txn k000", "txn k001", "txn k002", "txn k003"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

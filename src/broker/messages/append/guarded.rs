@@ -19,7 +19,7 @@ use super::{Part, Partition, WriteContext, update_caches};
 use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::hash_cache::{CLOCK_SLACK, DedupMemory};
 use crate::broker::messages::meter::meter;
-use crate::broker::messages::packed::Packed;
+use crate::broker::messages::packed::{Packed, StagedOrder};
 use crate::broker::messages::segment::{Frames, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
 use crate::ids::{Offset, PartitionId};
 use crate::store::messages::guarded::{GuardedSegment, NewLease, StagedKey};
@@ -39,6 +39,7 @@ pub struct GuardedAppend<'a> {
     memory: &'a mut DedupMemory,
     tails: &'a mut Tails,
     is_shared: bool,
+    has_follow_ups: bool,
     /// The generation of the database in which partitions were read, if any were.
     read_in: Option<u64>,
     partitions: Vec<Option<Partition>>,
@@ -74,6 +75,7 @@ impl<'a> GuardedAppend<'a> {
             memory,
             tails,
             is_shared,
+            has_follow_ups: false,
             read_in: None,
             partitions: Vec::with_capacity(1),
             segments: Vec::new(),
@@ -81,7 +83,7 @@ impl<'a> GuardedAppend<'a> {
         }
     }
 
-    /// Whether the statement tolerates other writers. It no longer does once it includes a new partition.
+    /// Whether the statement tolerates other writers. It no longer does once it includes a new partition or a follow-up.
     pub fn is_shared(&self) -> bool {
         self.is_shared
     }
@@ -176,7 +178,8 @@ impl<'a> GuardedAppend<'a> {
         if !are_known_new(parts, &partition, self.memory) {
             return None;
         }
-        self.is_shared &= !partition.locked().is_new;
+        self.has_follow_ups |= parts.iter().any(|part| part.packed.staged_order == StagedOrder::FollowUp);
+        self.is_shared &= !partition.locked().is_new && !self.has_follow_ups;
         self.partitions.push(Some(partition));
         Some(self.partitions.len() - 1)
     }
@@ -207,7 +210,9 @@ impl<'a> GuardedAppend<'a> {
     pub fn sealed(&self) -> impl Iterator<Item = GuardedSegment<'_>> {
         let included = self.partitions.iter().flatten().zip(&self.segments);
         included.filter_map(|(partition, segments)| match segments.as_slice() {
-            [segment] => Some(GuardedSegment { expected: partition.locked(), segment }),
+            [segment] => {
+                Some(GuardedSegment { expected: partition.locked(), segment, has_follow_ups: self.has_follow_ups })
+            }
             _ => None,
         })
     }

@@ -1,6 +1,6 @@
 //! Stores messages under a condition that is checked in the same transaction.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
@@ -10,7 +10,6 @@ use uuid::Uuid;
 
 use super::{QUEUES_MAX, Receipts, Sent, unanswered, worker_of};
 use crate::broker::catalog::queues::Queue;
-use crate::broker::catalog::staged_wait;
 use crate::broker::concurrency::batcher::Batch;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -24,9 +23,8 @@ use crate::broker::unordered::{Unordered, announcements};
 use crate::ids::{TransactionHash, message_ids};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
-use crate::store::staged::backlog::StagedScope;
 use crate::store::unordered::changes::DeliveryChanges;
-use crate::store::unordered::send_keys::{self, EarlierSends};
+use crate::store::unordered::send_keys;
 use crate::store::{StoreError, StoreResult};
 
 #[derive(Debug)]
@@ -92,13 +90,8 @@ impl Receipts {
         let entries = self.keyed_entries(queue, items, keys, producer.sub, true)?;
         let mut outcomes = self.append(queue, entries, producer.held).await?;
         if outcomes.contains(&Outcome::BehindStaged) {
-            for partition in BTreeSet::from_iter(items.iter().map(|item| item.partition)) {
-                let scope = StagedScope { tenant: queue.tenant, queue: Some(&queue.name), partition: Some(partition) };
-                if !staged_wait::before_send(&self.store, scope).await? {
-                    return Err(BrokerError::overloaded("earlier messages from queen.push are not stored yet", 1));
-                }
-            }
-            // Whatever is staged now was committed after this send began.
+            let partitions = items.iter().map(|item| PartitionKey { queue: queue.id, name: item.partition.to_owned() });
+            self.staged_waits.before_write(partitions.collect()).await?;
             let entries = self.keyed_entries(queue, items, keys, producer.sub, false)?;
             outcomes = self.append(queue, entries, producer.held).await?;
         }
@@ -208,17 +201,16 @@ impl Appender {
         let replaced: Vec<&DeliveryChanges> = entries.iter().filter_map(|entry| entry.replaced()).collect();
         // The transaction ids are generated, so they are not checked for duplicates and need no lasting cache.
         let mut memory = DedupMemory::new(&self.writing.dedup);
-        let (store, options) = (&self.unordered.store, AppendTxOptions::TRANSACTION);
+        let (store, options) = (
+            &self.unordered.store,
+            AppendTxOptions::TRANSACTION.checking_staged(entries.iter().any(|entry| entry.checks_staged())),
+        );
         let (partitions, locks) = (Vec::from_iter(partitions), [send_keys::lock_of(queue.qualified_name())]);
         let mut append =
             Append::begin(store, &self.writing, &mut memory, partitions, &locks, options, creation).await?;
-        let checked: Vec<&str> =
-            entries.iter().filter(|entry| entry.checks_staged()).map(|entry| entry.partition.name.as_str()).collect();
-        let EarlierSends { mut known, has_staged } = if hashes.is_empty() {
-            EarlierSends::default()
-        } else {
-            append.tx().find_earlier_sends(queue, &hashes, &checked).await?
-        };
+        let has_staged = entries.iter().any(|entry| entry.checks_staged() && append.tx().has_staged(&entry.partition));
+        let mut known =
+            if hashes.is_empty() { HashMap::new() } else { append.tx().find_earlier_sends(queue, &hashes).await? };
         let mut deliveries = append.tx().lock_deliveries(&replaced).await?;
         let (mut outcomes, mut new_keys) = (Vec::with_capacity(entries.len()), Vec::new());
         for entry in entries {

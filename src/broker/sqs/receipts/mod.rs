@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use crate::broker::catalog::staged_wait::StagedWaits;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::concurrency::result_cache::ResultCache;
 use crate::broker::error::BrokerError;
@@ -21,7 +22,6 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::unordered::Unordered;
 use crate::ids::{GroupId, QueueId};
-use crate::store::Store;
 use crate::store::unordered::counts::MarkedCounts;
 pub use crate::store::unordered::counts::MessageCounts;
 pub use crate::store::unordered::receipts::{Receipt, ReceiptChange, ReceiptOutcome};
@@ -77,7 +77,7 @@ pub struct Receipts {
     /// The counts of large queues, by database generation and group.
     pub(super) counts: ResultCache<(u64, GroupId), Arc<MarkedCounts>>,
     encryption: Encryption,
-    store: Store,
+    staged_waits: StagedWaits,
 }
 
 impl Receipts {
@@ -86,6 +86,7 @@ impl Receipts {
         announcer: &Announcer,
         writing: &WriteContext,
         encryption: &Encryption,
+        staged_waits: &StagedWaits,
         waiting_max: usize,
     ) -> Receipts {
         let bounds = Bounds { workers: 1, waiting_max, jobs_max: REQUESTS_MAX, weight_max: BYTES_MAX };
@@ -97,7 +98,7 @@ impl Receipts {
             appenders: (0..WORKERS).map(|_| Batcher::new(appender.clone(), bounds)).collect(),
             counts: ResultCache::default(),
             encryption: encryption.clone(),
-            store: unordered.store.clone(),
+            staged_waits: staged_waits.clone(),
         }
     }
 }

@@ -23,8 +23,14 @@ BEGIN
         SET last_offset = l.last_offset + u.count, last_id = u.last_id, last_write_at = p.at, created_at = coalesce(l.created_at, l.last_write_at)
         FROM (
             SELECT generate_series(1, cardinality(ids)), unnest(addresses), unnest(bases), unnest(counts), unnest(last_writes), unnest(first_ids),
-                unnest(last_ids), unnest(sizes), unnest(bodies), unnest(keys), unnest(dated_froms), unnest(dated_untils), unnest(shifts_max)
-        ) AS u (nth, address, base, count, written_at, first_id, last_id, bytes, frames, hashes, dated_from, dated_until, shift_max),
+                unnest(last_ids), unnest(sizes), unnest(bodies), unnest(keys), unnest(dated_froms), unnest(dated_untils), unnest(shifts_max),
+                -- The queues that are as the broker expects. An id is negated if the queue has staged messages that could be overtaken.
+                ARRAY (
+                    SELECT CASE WHEN ordered AND EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name OFFSET 0)
+                        THEN -id ELSE id END
+                    FROM queen.queues q WHERE id = ANY (queue_ids) AND NOT fenced AND dedup_window_seconds = windows[array_position(queue_ids, id)]
+                      AND encryption_enabled = encryptions[array_position(queue_ids, id)])
+        ) AS u (nth, address, base, count, written_at, first_id, last_id, bytes, frames, hashes, dated_from, dated_until, shift_max, queues),
         LATERAL (
             SELECT id, last_write_at, last_offset + 1 - u.base AS shift, windows[array_position(queue_ids, queue_id)] <> 0 AS deduplicates,
                 -- Messages must sort by (millisecond, id).
@@ -36,9 +42,7 @@ BEGIN
             FROM (SELECT hashes, dated FROM queen.log_txns
                   WHERE p.shift BETWEEN 1 AND u.shift_max AND partition_id = p.id AND base_offset >= u.base ORDER BY base_offset) t) o
         WHERE l.ctid = u.address AND statement_timestamp() >= not_before
-          AND cardinality(queue_ids) = cardinality(ARRAY (
-              SELECT 1 FROM queen.queues WHERE id = ANY (queue_ids) AND NOT fenced
-                AND dedup_window_seconds = windows[array_position(queue_ids, id)] AND encryption_enabled = encryptions[array_position(queue_ids, id)]))
+          AND cardinality(queue_ids) = cardinality(u.queues) AND (l.queue_id = ANY (u.queues) OR NOT queen.has_staged(l.queue_id, l.name))
           AND CASE
               WHEN p.shift = 0 THEN p.last_write_at = u.written_at
               -- There are too many newer hashes, or some have been deleted.

@@ -1,7 +1,7 @@
 -- Stores one segment per partition in a single autocommit statement, if the partition is still as the broker expects.
 -- Returns a row for each partition that was written. `row_addresses.rs` explains the lookups by `ctid`.
 --
--- Five variables select the variant (`guarded.rs`). `registers` excludes `shared`. `registers` and `lists` need `hands_over`.
+-- Six variables select the variant (`guarded.rs`). `registers` excludes `shared`. `registers` and `lists` need `hands_over`.
 --   `hands_over`  Also leases the new messages to waiting pops, and returns a row with `attempt` set for each lease.
 --   `lists`       Also writes the row of `queen.leases` for each lease whose id can cover several partitions.
 --   `registers`   Also accepts partitions that are new or that retention has emptied, and registers them for retention.
@@ -9,6 +9,8 @@
 --   `shared`      Stores a segment later than expected if other writers have appended (`shared.rs`). It also accepts
 --                 partitions that retention has emptied.
 --   `staged`      Stores messages from `queen.push`, and deletes their staged rows. It excludes the others.
+--   `follow_ups`  Treats unordered queues like ordered ones, whose partitions are not written while they have staged
+--                 messages. It excludes `shared`.
 --
 --   Per segment, sorted by partition id:
 --     $1 partition_ids bigint[]   $2 partition_ctids text[] (hints, may be NULL)
@@ -58,7 +60,23 @@ WITH guarded AS (
         (SELECT ctid FROM queen.log_partitions
           WHERE ctid BETWEEN u.partition_ctid AND u.partition_ctid AND id + 0 = u.partition_id),
         (SELECT ctid FROM queen.log_partitions
-          WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1)) AS address
+          WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1)) AS address,
+      -- The queues that still exist, are not blocked by a tenant move, and have the options that the broker expects.
+      -- An id is negated if the queue has staged messages that could be overtaken.
+      ARRAY (
+  \if :staged
+        SELECT id
+  \else
+        SELECT CASE WHEN
+    \if :follow_ups
+    \else
+          ordered AND
+    \endif
+          EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name OFFSET 0) THEN -id ELSE id END
+  \endif
+        FROM queen.queues q WHERE id = ANY ($13::int[]) AND NOT fenced
+          AND dedup_window_seconds = ($14::int[])[array_position($13, id)]
+          AND encryption_enabled = ($15::boolean[])[array_position($13, id)]) AS queues
     FROM (
       SELECT unnest($1::bigint[]), unnest($2::text[])::tid, unnest($3::bigint[]), unnest($4::int[]),
         unnest($5::timestamptz[]), unnest($6::uuid[]), unnest($7::int[]), unnest($8::bytea[]), unnest($9::bytea[]),
@@ -88,11 +106,8 @@ WITH guarded AS (
   \endif
     -- The clock was not set back, which would bring older messages into the deduplication window.
     AND statement_timestamp() >= $12
-    -- Every queue still exists, is not blocked by a tenant move, and has the options that the broker expects.
-    AND cardinality($13::int[]) = cardinality(ARRAY (
-      SELECT 1 FROM queen.queues WHERE id = ANY ($13) AND NOT fenced
-        AND dedup_window_seconds = ($14::int[])[array_position($13, id)]
-        AND encryption_enabled = ($15::boolean[])[array_position($13, id)]))
+    AND cardinality($13) = cardinality(n.queues)
+    AND (p.queue_id = ANY (n.queues) OR NOT queen.has_staged(p.queue_id, p.name))
   RETURNING p.id, p.ctid AS address, p.last_write_at AS at, n.base, n.count, n.bytes, n.frames, n.hashes,
     coalesce(p.last_write_at BETWEEN n.dated_from AND n.dated_until, false) AS dated
   \if :hands_over
@@ -104,12 +119,19 @@ WITH guarded AS (
   ),
   \if :registers
 wanted AS MATERIALIZED (
-  SELECT * FROM (SELECT unnest($1), unnest($21::int[]), unnest($22::text[]), unnest($3), unnest($4)) AS n (id, queue_id, name, base, count)
-  -- Locks the queues against deletion. Waiting could deadlock with a transaction that waits for the partitions above.
-  WHERE queue_id = ANY (ARRAY (
-    SELECT id FROM queen.queues WHERE id = ANY ($21) AND NOT fenced AND cardinality(array_positions($13, id)) = 1
-      AND dedup_window_seconds = $14[array_position($13, id)] AND encryption_enabled = $15[array_position($13, id)]
-    ORDER BY id FOR KEY SHARE SKIP LOCKED))
+  SELECT n.* FROM (SELECT unnest($1), unnest($21::int[]), unnest($22::text[]), unnest($3), unnest($4)) AS n (id, queue_id, name, base, count),
+    -- Locks the queues against deletion. Waiting could deadlock with a transaction that waits for the partitions above.
+    (SELECT ARRAY (
+      SELECT CASE WHEN
+    \if :follow_ups
+    \else
+        ordered AND
+    \endif
+        EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name OFFSET 0) THEN -id ELSE id END
+      FROM queen.queues q WHERE id = ANY ($21) AND NOT fenced AND cardinality(array_positions($13, id)) = 1
+        AND dedup_window_seconds = $14[array_position($13, id)] AND encryption_enabled = $15[array_position($13, id)]
+      ORDER BY q.id FOR KEY SHARE SKIP LOCKED) AS queues OFFSET 0) k
+  WHERE (queue_id = ANY (k.queues) OR -queue_id = ANY (k.queues) AND NOT queen.has_staged(queue_id, name))
     -- Turns off the trigger that searches for duplicate keys, which would otherwise run if no partition is new.
     AND (SELECT set_config('queen.locks_keys', 'on', true) <> '')),
 -- Locks the partitions' keys and inserts those that do not exist yet. This is a copy of `insert_partitions!`.

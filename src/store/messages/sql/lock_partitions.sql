@@ -2,12 +2,14 @@
 -- queue's options, so that the push never uses outdated ones. The partitions of a deleted queue are not found, although
 -- their rows remain for a while.
 --
---   $1 queue_ids int[]            $2 partition_names text[]
+--   $1 queue_ids int[]            $2 partition_names text[]       $3 checks_staged boolean
 SELECT k.*, p.*, statement_timestamp() AS asked_at
 FROM (
   SELECT * FROM (SELECT unnest($1::int[]) AS queue_id, unnest($2::text[]) AS name) u,
     LATERAL (
-      SELECT dedup_window_seconds, encryption_enabled FROM queen.queues
+      SELECT dedup_window_seconds, encryption_enabled, $3::boolean AND EXISTS (
+        SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name AND s.partition = u.name OFFSET 0) AS has_staged
+      FROM queen.queues q
       WHERE id = u.queue_id AND (NOT fenced OR queen.check_queue(id)) OFFSET 0) q,
     LATERAL (
       SELECT id FROM queen.log_partitions
