@@ -160,6 +160,7 @@ impl Broker {
         workers(supervisor, "ack_statements", &acks.standby);
         workers(supervisor, "setback_reads", &deliverer.setbacks);
         workers(supervisor, "follow_up_checks", &deliverer.follow_up_checks);
+        workers(supervisor, "hidden_reads", &deliverer.skipping.hidden_reads);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", deliverer.reads.shared());
         workers(supervisor, "hash_searches", &self.transactions.hash_searches);

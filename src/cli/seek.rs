@@ -78,8 +78,8 @@ impl Seek {
         body["dryRun"] = Value::Null;
         let mut response = broker.post(&path, &body).await?;
         response["createsGroup"] = creates_group.into();
-        if let Some(skipped) = response.get("skipped") {
-            plan["skipped"] = skipped.clone();
+        for key in ["skipped", "deadLettersRemoved"] {
+            plan[key] = response[key].clone();
         }
         out.print_result(&response, |out| out.line(format!("{} Done.", summary(&plan))))
     }
@@ -162,6 +162,10 @@ fn summary(plan: &Value) -> String {
     let mut text = format!(
         "Partitions affected: {partitions}. Messages to redeliver: {again}. Unread messages to skip: {skipped}. Leases to release: {leases}."
     );
+    if plan["deadLettersRemoved"].as_u64() > Some(0) {
+        let letters = count(&plan["deadLettersRemoved"]);
+        text.push_str(&format!(" Dead letters to remove, because their messages are redelivered: {letters}."));
+    }
     if let Some(kept) = plan["unreadKept"].as_u64().filter(|kept| *kept > 0) {
         let kept = counted(kept, "unread message");
         text.push_str(&format!(" The group keeps {kept} before this position, unless you pass --skip."));

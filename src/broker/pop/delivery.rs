@@ -28,13 +28,20 @@ pub struct ClaimedSpan {
     /// Whether the group uses conflation, and so receives only the newest message of the range.
     pub conflating: bool,
     pub times: ReceiveTimes,
+    /// The ascending offsets that PostgreSQL reports as hidden from the group. They are read only if the range has a replay.
+    pub hidden: Option<Box<[Offset]>>,
     /// Whether the range ends before the partition's last message because of the pop's `maxBytes`.
     pub is_cut: bool,
 }
 
 impl ClaimedSpan {
     pub fn new(queue: &Queue, group: GroupId, claimed: Claimed, times: ReceiveTimes) -> ClaimedSpan {
-        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: false, times, is_cut: false }
+        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: false, times, is_cut: false, hidden: None }
+    }
+
+    /// Whether the group, whose name is given, must not receive the message at this offset.
+    pub fn hides(&self, offset: Offset, frame: &Frame<'_>, group: &str) -> bool {
+        !frame.is_for(group) || self.hidden.as_ref().is_some_and(|hidden| hidden.binary_search(&offset).is_ok())
     }
 
     /// Returns the first offset to deliver.
@@ -98,8 +105,8 @@ pub struct Delivered {
     pub is_before_undecryptable: bool,
     /// Whether the delivery ends because the next message would exceed the response's size limit.
     pub is_before_size_limit: bool,
-    /// Whether the group uses conflation, and its one message is a replay. Such a message may be superseded.
-    pub is_conflated_replay: bool,
+    /// Whether one of the messages is a replay, which may be superseded or hidden by a rewind.
+    pub has_replays: bool,
     /// Set for a redelivery to a pop with `details=true`.
     pub setbacks: Option<Box<Setbacks>>,
     /// The ascending offsets of the messages with the header `queen-wait`, each with its `deadLettersBefore`.
@@ -195,7 +202,7 @@ pub fn deliver(
                 skipped: None,
                 is_before_undecryptable: false,
                 is_before_size_limit: false,
-                is_conflated_replay: false,
+                has_replays: false,
                 setbacks: None,
                 follow_ups: Vec::new(),
                 acks_may_wait: false,
@@ -250,7 +257,7 @@ fn read_run(
     for (index, frame) in frames.iter().enumerate().skip(skip).take(wanted) {
         let frame = frame.map_err(|e| damaged(e.to_string()))?;
         let offset = Offset(base_offset.0 + index as i64);
-        if !frame.is_for(group) {
+        if delivered.span.hides(offset, &frame, group) {
             delivered.skipped.get_or_insert(offset);
             if delivered.end.is_none() {
                 return Ok(false);
@@ -276,8 +283,7 @@ fn read_run(
         if frame.headers.is_some_and(headers::waits_for_earlier) {
             delivered.follow_ups.push((offset, 0));
         }
-        delivered.is_conflated_replay =
-            delivered.span.conflating && frame.headers.and_then(headers::original_transaction_id).is_some();
+        delivered.has_replays |= frame.headers.and_then(headers::original_transaction_id).is_some();
         delivered.bytes += bytes;
         (delivered.end, delivered.skipped) = (Some(offset), None);
         take = index + 1 - skip;

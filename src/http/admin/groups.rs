@@ -69,7 +69,7 @@ const SEEK_REQUEST: Schema = component(
         optional(
             "rewindOnly",
             BOOLEAN,
-            "Keep the unread messages before the position, instead of skipping them; default false",
+            "Keep the unread messages before the position, instead of skipping them. Also removes the dead letters of the messages that are delivered again; default false",
         ),
         optional(
             "dryRun",
@@ -133,6 +133,9 @@ models! {
         partitions_updated: i64,
         /// Number of unread messages that were skipped.
         skipped: i64,
+        /// With `rewindOnly`, the number of dead letters that were removed, because their messages are delivered again.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        dead_letters_removed: Option<i64>,
     }
 
     /// The group's cursor on the partition was moved.
@@ -146,6 +149,9 @@ models! {
         updated: bool = TRUE,
         /// Number of unread messages that were skipped.
         skipped: i64,
+        /// With `rewindOnly`, the number of dead letters that were removed, because their messages are delivered again.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        dead_letters_removed: Option<i64>,
     }
 
     /// What a seek would do.
@@ -162,6 +168,9 @@ models! {
         /// Number of unread messages before the position that `rewindOnly` would keep.
         unread_kept: i64,
         leases_ended: i64,
+        /// With `rewindOnly`, the number of dead letters that would be removed.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        dead_letters_removed: Option<i64>,
         /// Whether the group does not exist, so that the seek would create it.
         creates_group: bool,
         /// Always true. `regent seek` of release 0.8.0 refuses a rewind without it.
@@ -226,6 +235,7 @@ pub async fn seek_queue(
         target: seek_target(to),
         partitions_updated: sought.partitions,
         skipped: sought.skipped,
+        dead_letters_removed: (unread == Unread::Keep).then_some(sought.letters),
     }))
 }
 
@@ -260,6 +270,7 @@ pub async fn seek_partition(
         target: seek_target(to),
         updated: true,
         skipped: sought.skipped,
+        dead_letters_removed: (unread == Unread::Keep).then_some(sought.letters),
     }))
 }
 
@@ -311,6 +322,7 @@ async fn preview(
         skipped: preview.skipped,
         unread_kept: preview.unread,
         leases_ended: preview.leases,
+        dead_letters_removed: (unread == Unread::Keep).then_some(preview.letters),
         creates_group,
         supports_rewind_only: true,
         truncated: preview.is_cut,

@@ -20,6 +20,8 @@ pub struct SeekPreview {
     rewound_leases: i64,
     /// Uncompleted messages before the target that a seek keeps if it only rewinds.
     pub unread: i64,
+    /// Dead letters that a seek deletes if it only rewinds, because the group would receive their messages again.
+    pub letters: i64,
     /// Whether the queue may have more partitions than were examined.
     #[sqlx(default)]
     pub is_cut: bool,
@@ -29,7 +31,7 @@ impl SeekPreview {
     /// Narrows the preview, which is computed for a seek that skips, to the given kind of seek.
     pub fn with(self, unread: Unread) -> SeekPreview {
         match unread {
-            Unread::Skip => SeekPreview { unread: 0, ..self },
+            Unread::Skip => SeekPreview { unread: 0, letters: 0, ..self },
             Unread::Keep => SeekPreview { skipped: 0, leases: self.rewound_leases, ..self },
         }
     }
@@ -46,7 +48,9 @@ const PREVIEW: &str = concat!(
         coalesce(sum(greatest(n.committed - w.done, 0) + d.earlier) FILTER (WHERE c.committed IS NOT NULL), 0)::bigint AS unread, \
         count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() AND n.committed <= w.done) \
           + coalesce(sum((SELECT count(DISTINCT lease_id) FROM queen.deliveries WHERE c.message_leases > 0 AND partition_id = c.partition_id \
-            AND group_id = c.group_id AND log_offset > n.committed AND due_at > statement_timestamp())), 0)::bigint AS rewound_leases \
+            AND group_id = c.group_id AND log_offset > n.committed AND due_at > statement_timestamp())), 0)::bigint AS rewound_leases, \
+        coalesce(sum((SELECT count(*) FROM queen.dead_letters WHERE partition_id = n.id AND log_offset > least(n.committed, w.done) \
+          AND (group_name = (SELECT name FROM queen.consumer_groups WHERE id = $2)) IS TRUE)), 0)::bigint AS letters \
       FROM places n CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = n.id LIMIT 1) p \
       LEFT JOIN LATERAL ",
     position_of!("$2"),
@@ -88,6 +92,7 @@ impl Store {
             sums.leases += step.leases;
             sums.rewound_leases += step.rewound_leases;
             sums.unread += step.unread;
+            sums.letters += step.letters;
             if last.is_none() {
                 break;
             }

@@ -45,7 +45,8 @@ impl SeekTo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unread {
     Skip,
-    /// The seek only rewinds. These messages keep their leases, delays and retry counts.
+    /// The seek only rewinds. These messages keep their leases, delays and retry counts. The messages that it passes
+    /// supersede their dead letters and replays.
     Keep,
 }
 
@@ -58,6 +59,8 @@ pub struct SeekResult {
     pub partitions: i64,
     /// The number of unfinished messages that the group will no longer receive.
     pub skipped: i64,
+    /// The number of dead letters that a rewind has deleted, because the group will receive their messages again.
+    pub letters: i64,
     /// The partition's id, if the seek named a single partition.
     pub partition: Option<PartitionId>,
 }
@@ -65,6 +68,8 @@ pub struct SeekResult {
 /// The maximum number of cursors that a seek moves in one transaction. Pops that need to create one of these cursors
 /// must wait until that transaction commits.
 const STEP_PARTITIONS: i64 = 1_000;
+/// The number of dead letters after which a rewind starts another statement, so that none reaches its timeout.
+const STATEMENT_LETTERS: i64 = 100_000;
 
 /// SQL that computes a seek's new cursor position for each partition. It reads the partitions from the CTE `lanes` and
 /// defines the CTE `places`. The target is the time `$3`, the offset `$4`, or the end if both are NULL.
@@ -176,13 +181,15 @@ impl Store {
         let (page, mut last) = first_page(&mut tx, queue, partition).await?;
         let Some(&first) = page.first() else { return Ok(None) };
         let (group, seeks) = lock_or_create_group(&mut tx, queue, group, partition.is_none()).await?;
-        let (mut partitions, mut skipped, mut steps) = (0, 0, VecDeque::from([page]));
+        let (mut partitions, mut skipped, mut letters, mut steps) = (0, 0, 0, VecDeque::from([page]));
         // `held` lists the partitions whose cursor is locked by another transaction. They are retried after all others,
         // until the statement timeout has passed.
         let (mut held, mut held_since) = (VecDeque::<Vec<i64>>::new(), None::<Instant>);
         while let Some(step) = steps.pop_front().or_else(|| held.pop_front()) {
             match move_cursors(&mut tx, group, &step, (to, unread), seeks, partition.is_some()).await? {
-                Step::Moved { covered, passed } => (partitions, skipped) = (partitions + covered, skipped + passed),
+                Step::Moved { covered, passed, deleted } => {
+                    (partitions, skipped, letters) = (partitions + covered, skipped + passed, letters + deleted)
+                }
                 Step::Locked(_) if step.len() > 1 => {
                     steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec))
                 }
@@ -217,18 +224,18 @@ impl Store {
             if !is_latest(&mut tx, group, seeks).await? {
                 // A newer seek will move the remaining cursors. Count the cursors that were locked as moved.
                 partitions += held.len() as i64;
-                return Ok(Some(SeekResult { queue, group, partitions, skipped, partition: None }));
+                return Ok(Some(SeekResult { queue, group, partitions, skipped, letters, partition: None }));
             }
         }
         let partition = partition.map(|_| PartitionId(first));
-        Ok((partitions > 0).then_some(SeekResult { queue, group, partitions, skipped, partition }))
+        Ok((partitions > 0).then_some(SeekResult { queue, group, partitions, skipped, letters, partition }))
     }
 }
 
 /// The outcome of moving one batch of cursors during a seek.
 enum Step {
-    /// The seek is complete in `covered` partitions, where it has skipped `passed` messages.
-    Moved { covered: i64, passed: i64 },
+    /// The seek is complete in `covered` partitions, where it has skipped `passed` messages and removed `deleted` dead letters.
+    Moved { covered: i64, passed: i64, deleted: i64 },
     /// Another transaction has locked one of the cursors. The batch was rolled back, and its locks were released.
     Locked(StoreError),
 }
@@ -246,7 +253,7 @@ async fn move_cursors(
     let begin = "SAVEPOINT step; SET LOCAL lock_timeout = '100ms'";
     (&mut **tx).execute(begin).timed("seek").await?;
     let (at, offset) = to.parameters();
-    let mut passed = 0;
+    let (mut passed, mut deleted) = (0, 0);
     // Repeats if a cursor was created concurrently. The loop ends, because no cursor can be deleted meanwhile.
     loop {
         let moving = sqlx::query_as::<_, (i64, i64, bool)>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
@@ -255,14 +262,32 @@ async fn move_cursors(
         if moved.is_ok() {
             moved = delete_abandoned(tx, group, partitions).await.and(moved);
         }
+        if unread == Unread::Keep && matches!(moved, Ok((.., false))) {
+            moved = supersede(tx, group, partitions).await.map(|letters| deleted = letters).and(moved);
+        }
         match moved {
             Ok((_, skipped, true)) => passed += skipped,
-            Ok((covered, skipped, false)) => return Ok(Step::Moved { covered, passed: passed + skipped }),
+            Ok((covered, skipped, false)) => return Ok(Step::Moved { covered, passed: passed + skipped, deleted }),
             Err(error) if error.is_lock_timeout() => {
                 (&mut **tx).execute("ROLLBACK TO step; RELEASE step").timed("seek").await?;
                 return Ok(Step::Locked(error));
             }
             Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Deletes the dead letters of the messages that the group will receive again, and hides their replays from it. Returns the
+/// number of dead letters.
+async fn supersede(tx: &mut Transaction, group: GroupId, partitions: &[i64]) -> StoreResult<i64> {
+    let mut total = 0;
+    loop {
+        let query = sqlx::query_scalar("SELECT queen.supersede_by_rewind($1, $2, $3)");
+        let query = query.bind(partitions).bind(group.0).bind(STATEMENT_LETTERS);
+        let letters: i64 = query.fetch_one(&mut **tx).timed("seek").await?;
+        total += letters;
+        if letters < STATEMENT_LETTERS {
+            return Ok(total);
         }
     }
 }

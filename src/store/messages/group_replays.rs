@@ -1,6 +1,7 @@
 //! Records the messages that replay a dead letter, and moves cursors past those that are hidden from their group. A
 //! replay for a single consumer group is hidden from all others. A replay for all groups is hidden from the conflating
-//! ones if it is *superseded*, which means that its partition had a later message than the dead letter's.
+//! ones if it is *superseded*, which means that its partition had a later message than the dead letter's. Any
+//! replay is also hidden from a group that was rewound over its original (`admin/functions/rewinds.sql`).
 //!
 //! The statements here leave locked cursors alone, so they cannot deadlock with acks. A periodic check or the group's
 //! next pop moves such a cursor later.
@@ -14,7 +15,7 @@ use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::LockedPartition;
-use crate::store::messages::segments::AppendTx;
+use crate::store::messages::segments::{AppendTx, Span};
 use crate::store::{Store, newest};
 
 const STATEMENT: &str = "group replays";
@@ -87,7 +88,7 @@ macro_rules! skip_sql {
                  WITH RECURSIVE run (last) AS ( \
                    SELECT u.first UNION ALL \
                    SELECT run.last + 1 FROM run WHERE run.last < u.first + 10000 AND ( \
-                     SELECT coalesce(group_name <> g.name, is_superseded AND g.conflation) FROM queen.group_replays \
+                     SELECT coalesce(queen.hides(group_name, hidden_from, g.name), is_superseded AND g.conflation) FROM queen.group_replays \
                      WHERE partition_id = u.partition_id AND log_offset = run.last + 1)) \
                  SELECT max(last) AS last FROM run WHERE l.place IS NOT NULL) r) \
              UPDATE queen.log_consumers c SET committed = h.last, total_consumed = c.total_consumed + (h.last - c.committed), \
@@ -115,7 +116,7 @@ macro_rules! skip_sql {
 // checked daily, in case a cursor has moved backwards or retention has deleted the message.
 const CHECK: &str = concat!(
     "WITH due AS MATERIALIZED ( \
-       SELECT ctid AS place, partition_id, log_offset, group_name, is_superseded, noted_at FROM queen.group_replays \
+       SELECT ctid AS place, partition_id, log_offset, group_name, hidden_from, is_superseded, noted_at FROM queen.group_replays \
        WHERE check_at <= statement_timestamp() ORDER BY check_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
      stored AS MATERIALIZED ( \
        SELECT d.*, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at \
@@ -123,15 +124,16 @@ const CHECK: &str = concat!(
     newest!("id", "d.partition_id"),
     ") p WHERE p.log_start <= d.log_offset OR (SELECT fenced FROM queen.queues WHERE id = p.queue_id)), \
      behind AS MATERIALIZED ( \
-       SELECT p.place, p.partition_id, p.log_offset, p.group_name, c.group_id, \
+       SELECT p.place, p.partition_id, p.log_offset, p.group_name, p.hidden_from, c.group_id, \
          greatest(c.committed + 1, p.log_start) = p.log_offset AS has_arrived \
        FROM stored p CROSS JOIN LATERAL ",
     positions!(),
     " c WHERE c.committed < p.log_offset \
-         AND (SELECT coalesce(name <> p.group_name, conflation AND p.is_superseded) FROM queen.consumer_groups WHERE id = c.group_id)), \
+         AND (SELECT coalesce(queen.hides(p.group_name, p.hidden_from, name), conflation AND p.is_superseded) FROM queen.consumer_groups WHERE id = c.group_id)), \
      awaited AS MATERIALIZED ( \
-       SELECT place FROM behind b WHERE has_arrived OR group_name IS DISTINCT FROM ( \
-         SELECT group_name FROM queen.group_replays WHERE partition_id = b.partition_id AND log_offset = b.log_offset - 1)), \
+       SELECT place FROM behind b WHERE has_arrived OR NOT coalesce(( \
+         SELECT group_name IS NOT DISTINCT FROM b.group_name AND hidden_from IS NOT DISTINCT FROM b.hidden_from FROM queen.group_replays \
+         WHERE partition_id = b.partition_id AND log_offset = b.log_offset - 1), group_name IS NULL AND hidden_from IS NULL)), \
      postponed AS ( \
        UPDATE queen.group_replays r SET check_at = statement_timestamp() + CASE WHEN r.ctid IN (SELECT place FROM awaited) \
          THEN least(greatest((statement_timestamp() - r.noted_at) / 2, interval '200 milliseconds'), interval '1 day') \
@@ -235,6 +237,20 @@ impl Store {
         Ok(queues.into_iter().map(QueueId).collect())
     }
 
+    /// Returns the offsets in each range that are hidden from its group, in ascending order.
+    pub async fn hidden_offsets(&self, ranges: &[(GroupId, Span)]) -> StoreResult<Vec<Vec<Offset>>> {
+        let query = sqlx::query_scalar(
+            "SELECT queen.hidden_offsets(partition_id, group_id, low, high) FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::bigint[]) \
+             WITH ORDINALITY AS u (partition_id, group_id, low, high, nth) ORDER BY nth",
+        )
+        .bind(ranges.iter().map(|(_, span)| span.partition.0).collect::<Vec<_>>())
+        .bind(ranges.iter().map(|(group, _)| group.0).collect::<Vec<_>>())
+        .bind(ranges.iter().map(|(_, span)| span.first.0).collect::<Vec<_>>())
+        .bind(ranges.iter().map(|(_, span)| span.last.0).collect::<Vec<_>>());
+        let hidden: Vec<Vec<i64>> = query.fetch_all(&self.claims).timed(STATEMENT).await?;
+        Ok(hidden.into_iter().map(|offsets| offsets.into_iter().map(Offset).collect()).collect())
+    }
+
     /// Moves back from `last` while the message before it is hidden from this conflating group, and returns the offset
     /// reached. The search goes back no further than `first`, and covers at most 10,000 messages.
     pub async fn start_of_group_replays(
@@ -247,7 +263,7 @@ impl Store {
             "WITH RECURSIVE run (start) AS ( \
                SELECT $4::bigint UNION ALL \
                SELECT run.start - 1 FROM run WHERE run.start > greatest($3, $4 - 10000) AND ( \
-                 SELECT coalesce(group_name <> $2, is_superseded) FROM queen.group_replays \
+                 SELECT coalesce(queen.hides(group_name, hidden_from, $2), is_superseded) FROM queen.group_replays \
                  WHERE partition_id = $1 AND log_offset = run.start - 1)) \
              SELECT min(start) FROM run",
         )

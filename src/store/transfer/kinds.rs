@@ -251,7 +251,9 @@ static GROUP: Kind = Kind {
     ..KIND
 };
 
-static GROUP_REPLAY: Kind = Kind {
+pub(super) const HIDDEN_FROM: Field = ("hiddenFrom", "t.hidden_from", "text[]");
+
+pub(super) static GROUP_REPLAY: Kind = Kind {
     name: "groupReplay",
     table: "group_replays",
     parent: Parent::Partition,
@@ -263,6 +265,7 @@ static GROUP_REPLAY: Kind = Kind {
         LINEAGE[0],
         LINEAGE[1],
         LINEAGE[2],
+        HIDDEN_FROM,
     ],
     keys: 3,
     spread: 3,

@@ -42,3 +42,13 @@ async fn a_group_in_use_is_deleted_only_by_force() {
     ];
     script(&broker, &steps).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_reports_the_dead_letters_that_it_removes() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["m"]).await;
+    broker.ack("g", broker.pop(&Pop::queue("q").group("g").all().wait_ms(30_000)).await.items("dlq")).await;
+    let removed = "Dead letters to remove, because their messages are redelivered: 1.";
+    script(&broker, &[(0, "seek g q --to start --dry-run", removed), (0, "seek g q --to start --yes", removed)]).await;
+    assert!(broker.db.dead_letters().await.is_empty());
+}

@@ -117,6 +117,7 @@ mod tests {
         let span = |(partition, attempt)| ClaimedSpan {
             times: Default::default(),
             is_cut: false,
+            hidden: None,
             queue: queue.clone(),
             group: GroupId(1),
             conflating: false,

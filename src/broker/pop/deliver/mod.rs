@@ -95,7 +95,7 @@ impl Deliverer {
         claims.drop_superseded();
         let (mut delivered, held, bytes) = self.read(request, std::mem::take(&mut claims.spans)).await?;
         let lacks_key = delivered.iter().any(|part| part.is_before_undecryptable);
-        let may_skip = delivered.iter().any(|part| part.skipped.is_some() || part.is_conflated_replay);
+        let may_skip = delivered.iter().any(|part| part.skipped.is_some() || part.has_replays);
         if may_skip && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {
             claims.spans = delivered.into_iter().map(|part| part.span).collect();
             drop(held);
@@ -195,7 +195,12 @@ impl Deliverer {
         let encrypted_bytes = if leased.iter().any(|span| span.queue.options.encryption_enabled) { bytes } else { 0 };
         let (bytes_max, asked) = (self.reads.bytes_max(), request.worker.bytes_max);
         let deliver = || delivery::deliver(leased, by_span, &request.group, bytes_max, asked, Some(&self.encryption));
-        let delivered = long_work::on_bytes(encrypted_bytes, deliver)?;
+        let mut delivered = long_work::on_bytes(encrypted_bytes, deliver)?;
+        if delivered.iter().any(|part| part.has_replays) && Box::pin(self.skipping.find_hidden(&mut delivered)).await? {
+            drop(held);
+            let leased = delivered.into_iter().map(|part| part.span).collect();
+            return Box::pin(self.read(request, leased)).await;
+        }
         for Delivered { span, .. } in delivered.iter().filter(|part| part.is_before_undecryptable) {
             self.encryption.report_missing_key(span.queue.qualified_name());
             self.ready.bar(span.group, span.claimed.partition);
@@ -401,7 +406,7 @@ impl Deliverer {
                 segments.iter().flat_map(|segment| (segment.base_offset.0..).zip(segment.frames.iter()))
             {
                 if (span.claimed.first.0..=span.claimed.last.0).contains(&offset)
-                    && frame.is_ok_and(|frame| !frame.is_for(group))
+                    && frame.is_ok_and(|frame| span.hides(Offset(offset), &frame, group))
                 {
                     hidden.push(advance(&span, Offset(offset - 1), Offset(offset)));
                     offsets.push(offset);

@@ -7,6 +7,8 @@
 //! A replay for all groups is hidden from the conflating ones if its partition had a later message. Only the table
 //! `queen.group_replays` records that. Such a group receives one message per lease, so it counts none by position.
 //!
+//! That table alone also records that a rewind has hidden a replay, so a pop queries it whenever it has read a replay.
+//!
 //! A lease starts and ends with a delivered message, and the pop omits the hidden ones between them. The ack of a later
 //! message moves the cursor past those. A cursor moves past any other hidden message in one of three ways:
 //!
@@ -21,14 +23,17 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::broker::concurrency::shared_statement::Outputs;
 use crate::broker::error::BrokerResult;
 use crate::broker::pop::delivery::Delivered;
+use crate::broker::pop::shared_rows::{Row, Rows, SharedRows};
 use crate::broker::ready::ReadyIndex;
 use crate::broker::statistics::counters::Activity;
-use crate::ids::Offset;
+use crate::ids::{GroupId, Offset};
 use crate::store::Store;
 use crate::store::catalog::groups::SeedWait;
 use crate::store::messages::group_replays::Skip;
+use crate::store::messages::segments::Span;
 
 /// The maximum number of replayed dead letters per statement, when the broker searches for groups that must skip them.
 const CHECKED_MAX: i64 = 500;
@@ -39,6 +44,22 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// still runs if the broker that scheduled it has stopped.
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
 
+/// The most pops that wait for a query of their hidden offsets.
+const WAITING_MAX: usize = 8192;
+
+impl Row for (GroupId, Span) {
+    type Output = Vec<Offset>;
+    const BYTES_MAX: usize = 64 << 10;
+
+    fn bytes(&self) -> usize {
+        size_of::<Self>()
+    }
+
+    fn execute<'a>(store: &'a Store, ranges: &'a [Self]) -> Outputs<'a, Self::Output> {
+        Box::pin(store.hidden_offsets(ranges))
+    }
+}
+
 /// Moves a consumer group past replayed dead letters that are only for another group. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Skipping {
@@ -46,16 +67,47 @@ pub struct Skipping {
     ready: ReadyIndex,
     activity: Arc<Activity>,
     due: Arc<Notify>,
+    pub(in crate::broker) hidden_reads: SharedRows<(GroupId, Span)>,
 }
 
 impl Skipping {
     pub fn new(store: &Store, ready: &ReadyIndex, activity: &Arc<Activity>) -> Skipping {
-        Skipping { store: store.clone(), ready: ready.clone(), activity: activity.clone(), due: Arc::default() }
+        let hidden_reads = SharedRows::<(GroupId, Span)>::over(store, 1, WAITING_MAX);
+        Skipping {
+            store: store.clone(),
+            ready: ready.clone(),
+            activity: activity.clone(),
+            due: Arc::default(),
+            hidden_reads,
+        }
     }
 
     /// Wakes the background task that moves cursors past other groups' replayed dead letters.
     pub fn wake(&self) {
         self.due.notify_one();
+    }
+
+    /// Reads the hidden offsets of the ranges with replays, unless they are known. Returns whether the delivery includes
+    /// one of them, in which case the caller must read the messages again.
+    pub async fn find_hidden(&self, delivered: &mut [Delivered]) -> BrokerResult<bool> {
+        let is_unknown =
+            |part: &&mut Delivered| part.has_replays && part.span.hidden.is_none() && !part.span.conflating;
+        let parts: Vec<&mut Delivered> = delivered.iter_mut().filter(is_unknown).collect();
+        if parts.is_empty() {
+            return Ok(false);
+        }
+        let ranges = parts.iter().map(|part| {
+            let claimed = &part.span.claimed;
+            (part.span.group, Span { partition: claimed.partition, first: claimed.first, last: claimed.last })
+        });
+        let ranges = Rows(ranges.collect());
+        let (found, mut has_hidden) = (self.hidden_reads.call(ranges).await?, false);
+        for (part, hidden) in parts.into_iter().zip(found) {
+            has_hidden |=
+                part.runs.iter().flat_map(|run| run.offsets()).any(|offset| hidden.binary_search(&offset).is_ok());
+            part.span.hidden = Some(hidden.into());
+        }
+        Ok(has_hidden)
     }
 
     /// Shortens the leases of groups that use conflation, and so receive only the last message of a lease. If that
@@ -68,7 +120,7 @@ impl Skipping {
                 (part.span.claimed.partition, part.span.claimed.first, part.span.claimed.last);
             let end = match part.skipped {
                 Some(_) => last,
-                None if part.is_conflated_replay => last.next(),
+                None if part.has_replays => last.next(),
                 None => continue,
             };
             let start = self.store.start_of_group_replays(partition, group, (first, end)).await?;

@@ -21,7 +21,7 @@ LANGUAGE sql STABLE AS $$
                   ELSE 'pending' END AS state
          FROM queen.deliveries d WHERE c.handed_out IS NOT NULL AND partition_id = part AND group_id = reader
              AND log_offset BETWEEN greatest(c.first, low) AND high
-             AND (SELECT group_name = reader_name FROM queen.group_replays WHERE partition_id = part AND log_offset = d.log_offset) IS NOT FALSE
+             AND (SELECT queen.hides(group_name, hidden_from, reader_name) FROM queen.group_replays WHERE partition_id = part AND log_offset = d.log_offset) IS NOT TRUE
          ORDER BY log_offset)
         UNION ALL
         SELECT o, coalesce(c.attempts, 0), CASE WHEN is_failed THEN c.batch_retry_count ELSE 0 END, c.worker_id,
@@ -34,7 +34,7 @@ LANGUAGE sql STABLE AS $$
             SELECT o, o = coalesce(min(o) FILTER (WHERE o = c.failed) OVER (), min(o) OVER ()) AS is_failed
             FROM generate_series(greatest(c.first, CASE WHEN conflates THEN c.last END), least(coalesce(c.last, c.committed + 1), stored_to)) o
             WHERE c.handed_out IS NULL
-                AND (SELECT group_name = reader_name FROM queen.group_replays WHERE partition_id = part AND log_offset = o) IS NOT FALSE) m
+                AND (SELECT queen.hides(group_name, hidden_from, reader_name) FROM queen.group_replays WHERE partition_id = part AND log_offset = o) IS NOT TRUE) m
         WHERE o BETWEEN low AND high) j
     WHERE c.batch_retry_count > 0 OR num_nonnulls(c.handed_out, c.last, c.not_before, c.failed) > 0
 $$;
@@ -112,7 +112,7 @@ BEGIN
         END IF;
         keeps_rest := takes_batch AND c.worker_id IN (lease, taken_lease) AND c.batch_end - target > (
             SELECT count(*) FROM queen.group_replays
-            WHERE partition_id = part AND log_offset BETWEEN target + 1 AND c.batch_end AND group_name <> reader_name);
+            WHERE partition_id = part AND log_offset BETWEEN target + 1 AND c.batch_end AND queen.hides(group_name, hidden_from, reader_name));
         IF keeps_rest THEN
             UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end), worker_id = taken_lease,
                 lease_expires_at = at + interval '1 minute', lease_acquired_at = at

@@ -1,4 +1,9 @@
--- Dead letters that were replayed for one consumer group only.
+-- Replayed dead letters that some consumer groups must not receive.
+
+-- Whether a row of `queen.group_replays` hides its message from a group. NULL means that it is meant for all groups, including this one.
+CREATE OR REPLACE FUNCTION queen.hides(only_group text, hidden_from text[], reader text) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN CASE WHEN reader = ANY (hidden_from) THEN true ELSE only_group <> reader END;
+GRANT EXECUTE ON FUNCTION queen.hides TO PUBLIC;
 
 -- Returns the offsets from `low` to `high` that a group must not receive, in ascending order. A lease can span such offsets, so all code
 -- that counts a lease's messages by position calls this function.
@@ -11,7 +16,7 @@ BEGIN
     RETURN ARRAY(
         SELECT r.log_offset FROM queen.group_replays r
         WHERE r.partition_id = hidden_offsets.partition_id AND r.log_offset BETWEEN low AND high
-          AND r.group_name <> (SELECT g.name FROM queen.consumer_groups g WHERE g.id = hidden_offsets.group_id)
+          AND queen.hides(r.group_name, r.hidden_from, (SELECT g.name FROM queen.consumer_groups g WHERE g.id = hidden_offsets.group_id))
           AND (r.lease_ids IS NULL OR (SELECT c.worker_id = ANY (r.lease_ids) AND c.lease_expires_at > now() FROM queen.log_consumers c
                                        WHERE c.partition_id = r.partition_id AND c.group_id = hidden_offsets.group_id LIMIT 1) IS NOT TRUE)
         ORDER BY r.log_offset);

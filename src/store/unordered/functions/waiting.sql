@@ -65,6 +65,7 @@ BEGIN
               FROM (SELECT * FROM queen.group_replays WHERE partition_id = leased.partition AND log_offset > leased.first
                     ORDER BY log_offset LIMIT 10 * letters_max) r
               WHERE r.failed_group = reader_name AND r.first_offset < deliverable AND r.group_name IS DISTINCT FROM ''
+                AND (reader_name = ANY (r.hidden_from)) IS NOT TRUE
                 AND (r.log_offset > (SELECT coalesce(handed_out, committed) FROM queen.log_consumers WHERE partition_id = leased.partition
                                          AND group_id BETWEEN leased.reader AND leased.reader ORDER BY group_id DESC LIMIT 1)
                      OR (SELECT true FROM queen.deliveries WHERE partition_id = leased.partition AND group_id = leased.reader

@@ -7,6 +7,7 @@ mod leases;
 mod listings;
 mod many_partitions;
 mod rewind;
+mod rewound_letters;
 mod seek;
 mod subscription;
 mod unmet;
