@@ -183,6 +183,7 @@ impl RedriveTasks {
                 self.queues.forget(queue.qualified_name());
             }
             moved += forwarded;
+            self.pop.deliverer.skipping.wake();
         }
         // The next step must see what this one has left.
         let leases: Vec<_> = delivery.lease.into_iter().map(|lease| (lease, None)).collect();

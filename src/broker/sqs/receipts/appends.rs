@@ -20,7 +20,8 @@ use crate::broker::messages::segment::Frame;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::push::{Producer, PushItem};
 use crate::broker::unordered::{Unordered, announcements};
-use crate::ids::{TransactionHash, message_ids};
+use crate::ids::{QUEUE_MODE_GROUP, TransactionHash, message_ids};
+use crate::store::messages::group_replays::{GroupReplay, Lineage};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
 use crate::store::unordered::changes::DeliveryChanges;
@@ -32,8 +33,9 @@ pub(super) enum Condition {
     /// No message was recently sent to the queue with a key of this hash.
     /// With `checks_staged`, no message from `queen.push` may be waiting for the partition either.
     NewKey { hash: Uuid, checks_staged: bool },
-    /// This delivery is still under its lease, and is finished in the same transaction.
-    Replaces(DeliveryChanges),
+    /// This delivery is still under its lease, and is finished in the same transaction. With a lineage, the message is a
+    /// replay for the default group.
+    Replaces(DeliveryChanges, Option<Lineage>),
 }
 
 /// One encoded message.
@@ -54,7 +56,7 @@ impl Entry {
     }
 
     fn replaced(&self) -> Option<&DeliveryChanges> {
-        if let Condition::Replaces(changes) = &self.condition { Some(changes) } else { None }
+        if let Condition::Replaces(changes, _) = &self.condition { Some(changes) } else { None }
     }
 }
 
@@ -212,7 +214,7 @@ impl Appender {
         let mut known =
             if hashes.is_empty() { HashMap::new() } else { append.tx().find_earlier_sends(queue, &hashes).await? };
         let mut deliveries = append.tx().lock_deliveries(&replaced).await?;
-        let (mut outcomes, mut new_keys) = (Vec::with_capacity(entries.len()), Vec::new());
+        let (mut outcomes, mut new_keys, mut replays) = (Vec::with_capacity(entries.len()), Vec::new(), Vec::new());
         for entry in entries {
             let nth = append.index_of(&entry.partition).unwrap_or(usize::MAX);
             let partition = append.partition_mut(nth).filter(|partition| partition.accepts(&entry.packed));
@@ -228,7 +230,16 @@ impl Appender {
                         partition.add(&Part { nth, packed: &entry.packed, tried: &[], was_spooled: false }, 0);
                     let sent = Sent { id, offset };
                     match &entry.condition {
-                        Condition::Replaces(changes) => deliveries.accept(changes),
+                        Condition::Replaces(changes, lineage) => {
+                            deliveries.accept(changes);
+                            let (partition, group_name) = (partition.id(), Some(QUEUE_MODE_GROUP.to_owned()));
+                            replays.extend(lineage.clone().map(|lineage| GroupReplay {
+                                partition,
+                                offset,
+                                group_name,
+                                lineage,
+                            }));
+                        }
                         Condition::NewKey { hash, .. } => {
                             known.insert(*hash, sent);
                             new_keys.push((*hash, partition.id(), sent));
@@ -240,6 +251,9 @@ impl Appender {
         }
         if !new_keys.is_empty() {
             append.tx().add_send_keys(queue.id, &new_keys).await?;
+        }
+        if !replays.is_empty() {
+            append.tx().record_group_replays(&replays).await?;
         }
         let has_finished = append.tx().write_deliveries(deliveries).await?;
         match append.finish(has_finished || !new_keys.is_empty()).await? {

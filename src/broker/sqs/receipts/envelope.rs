@@ -24,6 +24,9 @@ pub struct Redriven {
     pub source: String,
     pub receives: i64,
     pub first_received_ms: i64,
+    /// The message's offset in the source queue. Releases before 0.9.0 did not store it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset: Option<i64>,
 }
 
 impl Envelope {

@@ -11,10 +11,12 @@ use super::{Receipt, Receipts, Received};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::headers::Headers;
 use crate::broker::messages::segment::Frame;
 use crate::broker::statistics::counters::Activity;
-use crate::ids::{GroupId, Offset};
+use crate::ids::{GroupId, Offset, QUEUE_MODE_GROUP};
 use crate::store::cursors::claims::general::Claimed;
+use crate::store::messages::group_replays::Lineage;
 use crate::store::unordered::changes::{Action, DeliveryChanges, DeliveryKey};
 use crate::store::unordered::takes::ReceiveTimes;
 
@@ -55,6 +57,18 @@ impl<'a> Leased<'a> {
             },
         }
     }
+
+    /// Returns `None` unless the message returns to a queue that has had it. Its copy is then a replay for SQS alone,
+    /// because the queue's other groups have their own position.
+    fn lineage_in(&self, target: &Queue, how: Forwarding) -> Option<Lineage> {
+        let first_offset = if target.id == self.queue.id {
+            Some(self.offset.0)
+        } else {
+            let redriven = Envelope::read(self.frame.headers).redriven;
+            redriven.filter(|redriven| how == Forwarding::AsNew && redriven.source == target.name)?.offset
+        };
+        Some(Lineage { first_offset, ..Lineage::default() })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +105,12 @@ impl Receipts {
             let (id, transaction_id, envelope) = match how {
                 Forwarding::AsNew => (Uuid::now_v7(), None, Envelope { attributes, ..Envelope::default() }),
                 Forwarding::Redrive => {
-                    let redriven = Some(Redriven { source: queue.name.clone(), receives, first_received_ms });
+                    let redriven = Some(Redriven {
+                        source: queue.name.clone(),
+                        receives,
+                        first_received_ms,
+                        offset: Some(offset.0),
+                    });
                     (
                         frame.id,
                         Some(Uuid::now_v7().to_string()),
@@ -99,7 +118,11 @@ impl Receipts {
                     )
                 }
             };
-            let headers = envelope.write(frame.headers);
+            let (mut headers, lineage) = (envelope.write(frame.headers), message.lineage_in(target, how));
+            if lineage.is_some() {
+                let replay = Headers::of_replay(headers.as_deref(), &frame.id.to_string(), Some(QUEUE_MODE_GROUP));
+                headers = Some(replay.into_string());
+            }
             let copy = Frame {
                 id,
                 transaction_id: transaction_id.as_deref(),
@@ -120,7 +143,7 @@ impl Receipts {
                 is_awaited: true,
                 ..DeliveryChanges::default()
             };
-            entries.push(self.entry(target, &range.name, copy, Condition::Replaces(finish))?);
+            entries.push(self.entry(target, &range.name, copy, Condition::Replaces(finish, lineage))?);
         }
         let outcomes = self.append(target, entries, held).await?;
         let moved = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Stored(_))).count() as u64;
