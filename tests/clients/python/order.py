@@ -1,5 +1,7 @@
 """The order within a partition holds when a handler fails, a response is late, or a handler acknowledges only some jobs."""
 
+import math
+
 from bench import TIMEOUT, admin, equal, on_both_kinds, result, trial, until
 
 
@@ -39,7 +41,8 @@ def an_ack_that_the_handlers_own_ack_overtakes_is_not_late(t):
     t.push("a1", "a2")
     t.drain(handle, concurrency=2, group=t.name)
     (group,) = (one for one in admin.request("GET", "/api/v1/consumer-groups?consumers=true") if one["name"] == t.name)
-    equal((len(gateway.seen("ack")), group["consumers"]["lateAcks"]), (1, 0))
+    probes = [ack.get("probe") for request in gateway.seen("ack") for ack in request.body["acknowledgments"]]
+    equal((probes, group["consumers"]["lateAcks"]), ([True], 0))
 
 
 @on_both_kinds
@@ -52,3 +55,28 @@ def the_workers_delays_outrank_those_of_the_queue(t):
     t.push("a")
     t.drain(handle, retry_delays=[])
     equal(t.seen, [0, 1])
+
+
+@trial
+def a_failing_job_keeps_its_place_and_is_logged_once_as_an_error(t):
+    async def handle(job):
+        t.seen.append((job.id, job.is_last_attempt))
+        assert job.id != "a1" or job.failures == 6, job.failures
+
+    t.declare(retry_delay_max="10ms")
+    t.push("a1", "a2")
+    t.complete(handle, retry_delays=[])
+    equal((t.seen, t.dead(), list(map(str, t.logged_errors()))), ([("a1", False)] * 7 + [("a2", False)], {}, ["3"]))
+
+
+@on_both_kinds
+def the_workers_retry_limit_outranks_that_of_the_queue(t):
+    async def handle(job):
+        t.seen.append(job.is_last_attempt)
+        assert job.failures == 2
+
+    t.declare(retry_limit=0)
+    for name, limit in (("a", 1), ("b", math.inf)):
+        t.push(name)
+        t.complete(handle, retry_delays=[], retry_limit=limit)
+    equal((t.seen, list(t.dead()), t.has_logged("ignores")), ([False, True, False, False, False], ["a"], False))

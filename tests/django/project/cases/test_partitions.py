@@ -1,11 +1,12 @@
+from django.core.management import CommandError
 from django.tasks.signals import task_finished
 from django.test import TestCase, override_settings
 from regent_client.django.backend import in_partition
 from regent_client.django.testing import BrokerTestCase
 from shop.models import notes
-from shop.tasks import note, odd
+from shop.tasks import follow, note, odd
 
-from .support import options, work
+from .support import dead_letters, options, regent, wait_until, work
 
 
 class Partitions(BrokerTestCase):
@@ -20,6 +21,21 @@ class Partitions(BrokerTestCase):
         with options(QUEUE_OPTIONS={"default": {"ordered": True}}):
             work()
         self.assertEqual(notes(), ["default", "other"])
+
+    @options(QUEUE_OPTIONS={"default": {"ordered": True}})
+    def test_a_failing_task_keeps_its_place_unless_the_worker_has_a_limit(self) -> None:
+        for customer, flags in (("ann", ["--retry-limit", "1"]), ("bob", []), ("eve", ["--retry-limit", "unlimited"])):
+            in_partition(follow, customer).enqueue(*["fail"] * 9)
+            in_partition(note, customer).enqueue(customer)
+            work(*flags)
+        self.assertEqual((notes(), dead_letters()), (["ann"], ["ValueError: broken"]))
+
+    def test_tasks_that_a_named_group_has_finished_run_again_only_on_request(self) -> None:
+        note.enqueue("again")
+        wait_until(lambda: regent.queue("default").work(repr, group="earlier", until_empty=True) == "empty")
+        self.assertRaisesRegex(CommandError, "start", work)
+        work("--start", "all")
+        self.assertEqual(notes(), ["again"])
 
     def test_each_customer_has_its_own_limit_and_the_worker_sees_the_partition(self) -> None:
         def record(task_result: object, **_: object) -> None:
