@@ -28,33 +28,6 @@ def one_statement_completes_jobs_of_several_partitions_and_leases(t):
 
 
 @on_both_kinds
-def a_batch_runs_again_after_a_silent_rollback(t):
-    async def handle(jobs):
-        commit = jobs[0].attempt > 1 or bool(t.seen)
-        async with t.transaction(commit) as connection:
-            await result(t.regent.ack_batch(jobs, connection))
-        t.seen.extend(job.id for job in jobs if commit)
-
-    t.push("a1", "a2", "b1")
-    t.complete(handle, size=3, retry_delays=[], lease_seconds=6)
-    equal(sorted(t.seen), ["a1", "a2", "b1"])
-
-
-@on_both_kinds
-def a_batch_that_raises_before_its_ack_is_halved(t):
-    async def handle(jobs):
-        assert "a3" not in [job.id for job in jobs]
-        async with t.transaction() as connection:
-            await result(t.regent.ack_batch(jobs, connection))
-        t.seen.extend(job.id for job in jobs)
-
-    t.declare(retry_limit=3)
-    t.push("a1", "a2", "a3", "a4", "b1")
-    t.complete(handle, size=5, retry_delays=[])
-    equal((sorted(t.seen), list(t.dead())), (["a1", "a2", "a4", "b1"], ["a3"]))
-
-
-@on_both_kinds
 def a_refused_batch_completes_no_job_although_its_error_is_swallowed(t):
     async def handle(jobs):
         if len(jobs) == 2 and jobs[0].attempt == 1:

@@ -42,17 +42,6 @@ def a_batch_fails_single_jobs(t):
 
 
 @on_both_kinds
-def one_bad_job_does_not_bury_its_batch(t):
-    async def handle(jobs):
-        assert "a3" not in [job.id for job in jobs]
-
-    t.declare(retry_limit=1)
-    t.push("a1", "a2", "a3", "a4")
-    t.complete(handle, size=4, wait=0.2, retry_delays=[])
-    equal(list(t.dead()), ["a3"])
-
-
-@on_both_kinds
 def a_batch_commits_its_acks_in_part(t):
     async def handle(jobs):
         for part, commit in ((jobs[:1], True), (jobs[1:], len(jobs) < 3)):

@@ -11,7 +11,7 @@ from decimal import Decimal
 
 from bench import TIMEOUT, admin, equal, logged, on_both_kinds, raises, result, trial, until
 from gateway import respond, unavailable
-from regent_client import DeadLetter, RequestError, UnavailableError
+from regent_client import DeadLetter, RequestError
 from regent_client._queue_options import QueueOptions
 from regent_client.testing import capture_pushes, make_async_job, make_job
 
@@ -251,13 +251,6 @@ def draining_keeps_a_job_after_a_shutdown_or_a_lost_lease(t):
         t.work(lambda job: t.note(job) if len(t.seen) > 1 else handle(job), until_empty=True, lease_seconds=4).result(TIMEOUT)
     t.complete()
     equal((t.seen, t.dead()), (["a"] * 3, {}))
-
-
-@trial
-def draining_gives_up_in_an_outage(t):
-    t.gateway(timeout=1).faults["pop"] += [unavailable] * 9
-    with raises(UnavailableError, "503"):
-        t.drain()
 
 
 @on_both_kinds

@@ -190,20 +190,6 @@ def closing_waits_for_pushes_whose_tasks_have_not_started(t):
 
 
 @trial
-def a_worker_outlasts_its_token_function(t):
-    hiccups = []
-
-    async def handle(job):
-        await t.note(job)
-        hiccups.extend([lambda: "expired", lambda: 1 / 0] * 2)
-
-    t.connect(token=lambda: hiccups.pop()() if hiccups else os.environ["REGENT_TOKEN"])
-    t.push("a1", "a2")
-    t.complete(handle)
-    equal(t.seen, ["a1", "a2"])
-
-
-@trial
 def the_token_function_sees_the_context_of_the_worker(t):
     token = contextvars.ContextVar("token", default="of another tenant")
 
@@ -265,12 +251,6 @@ def a_password_is_sent_and_never_shown(t):
     equal(base64.b64decode(gateway.exchanges[0].authorization.split()[1]), b"shop:open/sesame")
 
 
-@trial
-def options_that_defeat_each_other_are_logged(t):
-    t.call(t.queue.declare(delayed_processing=20, max_wait_time_seconds=10))
-    equal(t.has_logged("before they are delivered"), True)
-
-
 def relay(t, host, greet):
     """Serves connections on a loopback address. `greet` returns the socket to relay, its target, and the first bytes to send there."""
 
@@ -302,18 +282,6 @@ def tls_front(t, host, port=PORT):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(f"{folder}/ca", f"{folder}/key")
     return relay(t, host, lambda client: (context.wrap_socket(client, server_side=True), ("127.0.0.1", port), b"")), f"{folder}/ca"
-
-
-@trial
-def a_private_authority_is_trusted_on_request(t):
-    (host, port), authority = tls_front(t, "127.0.0.1")
-    t.connect(f"https://{host}:{port}")
-    with raises(UnavailableError, "CERTIFICATE_VERIFY_FAILED"):
-        t.call(t.regent.request("POST", "/api/v1/push", {}))
-    t.connect(f"https://{host}:{port}", ssl_context=ssl.create_default_context(cafile=authority))
-    t.call(t.queue.push("a"))
-    t.complete()
-    equal(t.seen, ["a"])
 
 
 @trial

@@ -157,7 +157,7 @@ class Decisions(ConsumerTest):
     def test_the_last_own_ack_is_checked_only_before_a_renewal(self):
         consumer = self.holding("ab", concurrency=2)
         run, _slow = consumer.take(0), consumer.take(0)
-        run.jobs[0]._own_ack = "sql"
+        run.jobs[0]._own_ack, run.jobs[0]._ack_call = "sql", "returned"
         consumer.finish(run, None, 0)
         self.assertEqual((self.acks(1), self.acks(11)), ([], [("a", "failed", True)]))
 

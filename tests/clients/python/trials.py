@@ -12,8 +12,8 @@ import connections
 import features
 import network
 import options
-import order
 import process
+import retry_limits
 import safety
 import sharing
 import slow_batches
@@ -32,7 +32,7 @@ def passes(trial, blocking, ordered):
 
 
 def main(only, in_server=False):
-    modules = [safety, features, batches, batch_acks, slow_batches, network, options, order, worker_defaults]
+    modules = [safety, features, batches, batch_acks, slow_batches, network, options, retry_limits, worker_defaults]
     modules += () if in_server else (process, connections, sharing)
     runs = [
         (trial, blocking, ordered)

@@ -38,6 +38,7 @@ class Request(NamedTuple):
     headers: dict[str, str]
     body: bytes | None
     seconds: float
+    idempotent: bool = False
     on_data: Callable[[bytes], None] | None = None
     """Sees the response's body as it arrives. With it, `seconds` limits only the wait for each piece."""
 
@@ -147,7 +148,8 @@ class Api:
             broker = destination(self._brokers[index])
             path, text = target() if callable(target) else target, body() if callable(body) else body
             try:
-                request = Request(broker, method, path, self._headers_for(broker), text.encode() if text else None, attempt, on_data)
+                headers = self._headers_for(broker)
+                request = Request(broker, method, path, headers, text.encode() if text else None, attempt, idempotent, on_data)
                 result = _interpret(request, (yield request), read, purpose)
                 self._has_succeeded = True
                 return result
@@ -208,7 +210,9 @@ def _interpret(request: Request, response: Response | Exception | None, read: Ca
         reason = f"no response within {request.seconds:.1f} s" if isinstance(response, TimeoutError) else response
         raise UnavailableError(f"{request}: {reason}") from response
     if response.status >= 300:
-        raise _error_for(response, f"{request}: HTTP {response.status}: {response.text[:1000]}", purpose)
+        # The routes to which the client posts have no 404 of their own, so it comes from a proxy, for example during its reload.
+        may_pass = purpose == "work" or (response.status == 404 and request.method == "POST" and read is not read_any)
+        raise _error_for(response, f"{request}: HTTP {response.status}: {response.text[:1000]}", may_pass)
     try:
         return read(response)
     except (ValueError, LookupError, TypeError, RecursionError) as error:
@@ -216,9 +220,9 @@ def _interpret(request: Request, response: Response | Exception | None, read: Ca
         raise UnavailableError(message, response.status) from error
 
 
-def _error_for(response: Response, message: str, purpose: Purpose) -> RegentError:
+def _error_for(response: Response, message: str, may_pass: bool) -> RegentError:
     status = response.status
-    if status >= 500 or status in (408, 429) or (purpose == "work" and not _is_lasting(response)):
+    if status >= 500 or status in (408, 429) or (may_pass and not _is_lasting(response)):
         return UnavailableError(message, status, int(response.retry_after) if response.retry_after.isdecimal() else 0)
     return {401: AuthError, 403: AuthError, 413: TooLargeError}.get(status, RequestError)(message, status)
 

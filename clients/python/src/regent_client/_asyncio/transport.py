@@ -1,4 +1,5 @@
 import asyncio
+import errno
 import io
 import socket
 import ssl
@@ -32,7 +33,6 @@ class Transport:
 
     async def run(self, steps: Steps[T]) -> T:
         answer: Response | Exception | None = None
-        send = self._send
         with closing(steps):
             while True:
                 try:
@@ -40,9 +40,9 @@ class Transport:
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                answer = await (send(step) if isinstance(step, Request) else sleep(step))
+                answer = await (self._send(step) if isinstance(step, Request) else sleep(step))
                 if isinstance(step, Request) and _is_broken_upload(step, answer):
-                    send = self._send_in_thread
+                    answer = await self._send_in_thread(step)
 
     async def _send_in_thread(self, request: Request) -> Response | Exception:
         """A server may refuse a large body and hang up. asyncio then closes the socket without reading the response that is there."""
@@ -94,7 +94,8 @@ class Transport:
 
 def _is_broken_upload(request: Request, answer: object) -> bool:
     is_broken = isinstance(answer, Exception) and not isinstance(answer, TimeoutError | aiohttp.ClientConnectorError)
-    return is_broken and len(request.body or b"") > UPLOAD_BYTES
+    may_repeat = request.idempotent or getattr(answer, "errno", None) == errno.EPIPE
+    return is_broken and may_repeat and len(request.body or b"") > UPLOAD_BYTES
 
 
 async def _in_thread(name: str, function: Callable[[], T]) -> T:

@@ -244,7 +244,7 @@ class Consumer:
             if run.is_interrupted and lane.is_lost(now):
                 # The lease must expire. A `retry` ack that still arrived in time would hide this delivery from `max_deliveries`.
                 lane.deliveries.clear()
-            elif jobs[-1]._own_ack == "sql" and not lane.deliveries and run.has_succeeded(jobs, raised):
+            elif _has_acked_in_sql(jobs[-1]) and not lane.deliveries and run.has_succeeded(jobs, raised):
                 lane.lease.unchecked.append((lane, jobs))
             else:
                 self._report(lane, jobs, shared if lane in blameless else raised, run.is_interrupted, now)
@@ -406,6 +406,11 @@ class Consumer:
             self._pop = None
         if not (self._pop or self._runs):
             self._acks_deadline = min(self._acks_deadline, now + LAST_ACKS_SECONDS)
+
+
+def _has_acked_in_sql(job: BaseJob[Any]) -> bool:
+    """If the call raised and the handler ignored that, the job is checked immediately instead of waiting for its lease."""
+    return job._own_ack == "sql" and job._ack_call == "returned"
 
 
 def _may_hold_a_lock(jobs: list[BaseJob[Any]]) -> bool:
