@@ -72,7 +72,7 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
         setting("leaseTime", "Lease time", seconds("60 s"), |o| o.lease_time.into(),
             "How long a consumer has to acknowledge a batch before it is delivered again. Regent's workers use it only if you have set it, and they have no leaseSeconds."),
         setting("retryLimit", "Retry limit", Kind::Count("no retries"), |o| o.retry_limit.into(),
-            "How many times a failed message is redelivered before it becomes a dead letter."),
+            "How many times a failed message is redelivered before it becomes a dead letter. If it is not set, the limit is 3, except for Regent's workers in the named partitions of an ordered queue."),
         setting("retryDelay", "Retry delay", milliseconds(NOT_SET), |o| o.retry_delay.into(),
             "How long a failed message waits before it is redelivered. If it is not set, Regent's workers use their own retryDelaysMs, and other consumers get the message again immediately."),
         setting("retryBackoff", "Retry backoff", Kind::Factor, |o| o.retry_backoff.0.into(),
@@ -156,7 +156,15 @@ impl Setting {
     }
 
     pub fn is_default(&self, options: &QueueOptions) -> bool {
-        (self.get)(options) == (self.get)(&QueueOptions::default())
+        match self.key {
+            "retryLimit" => !options.has_declared_retry_limit(),
+            _ => (self.get)(options) == (self.get)(&QueueOptions::default()),
+        }
+    }
+
+    /// Whether the option shows its default, although choosing that same value would change how messages are delivered.
+    pub fn is_unset(&self, options: &QueueOptions) -> bool {
+        self.key == "retryLimit" && self.is_default(options)
     }
 
     /// Says what Regent's workers use in place of the queue's value, if they do (`docs/reference/protocol/queues.md`).
@@ -164,6 +172,9 @@ impl Setting {
         let keeps_letters = options.dead_letter_queue || options.dlq_after_max_retries;
         match self.key {
             "leaseTime" => Some("Regent's workers use their leaseSeconds, then this value if you set it, then 30 s"),
+            "retryLimit" if self.is_unset(options) && options.ordered => {
+                Some("It is not set, so Regent's workers retry a message in a named partition without limit")
+            }
             "retryDelay" if options.retry_delay <= 0 => {
                 Some("Regent's workers use their retryDelaysMs, by default about 2, 10 and 50 s")
             }
@@ -299,7 +310,7 @@ pub(super) fn list(queue: &Queue, visitor: &Visitor) -> Html {
         html! {
             dl.options {
                 @for setting in settings {
-                    div { dt { (setting.name) " " code { (setting.key) } } dd.n { (setting.shown(options)) } dd { (setting.about) @if let Some(own) = setting.overridden(options) { " " b { (own) "." } } } }
+                    div { dt { (setting.name) " " code { (setting.key) } } dd.n { @if setting.is_unset(options) { (NOT_SET) } @else { (setting.shown(options)) } } dd { (setting.about) @if let Some(own) = setting.overridden(options) { " " b { (own) "." } } } }
                 }
             }
         }

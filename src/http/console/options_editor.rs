@@ -39,7 +39,9 @@ struct Editor {
 impl Editor {
     fn new(queue: Option<Queue>, given: Query) -> Editor {
         let options = queue.as_ref().map(|queue| queue.options.clone()).unwrap_or_default();
-        let current = settings().map(|setting| format!("{}={}", setting.key, escaped(&setting.typed(&options))));
+        let typed =
+            |setting: &Setting| if setting.is_unset(&options) { String::new() } else { setting.typed(&options) };
+        let current = settings().map(|setting| format!("{}={}", setting.key, escaped(&typed(setting))));
         let current = current.collect::<Vec<_>>().join("&");
         let before = given.text("before").map_or(current, str::to_owned);
         Editor { queue, given, before, errors: Errors::default() }

@@ -190,3 +190,15 @@ async fn another_broker_acts_on_no_more_than_the_first_has_shown() {
     submit(&other, "configure-queue", &editor, &[change, ("sure", &sure)], 200).await;
     assert_eq!(options(&broker, "q").await["deadLetterRetentionSeconds"], 3_600);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_retry_limit_is_set_only_when_it_is_typed() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({})).await;
+    for (change, is_set) in [(("leaseTime", "7s"), false), (("retryLimit", "3"), true), (("retryLimit", ""), false)] {
+        let editor = form(&page(&broker, "queue-options?name=q").await.text, "editor");
+        let saved = words(&submit(&broker, "configure-queue", &editor, &[change], 200).await);
+        assert_eq!(saved.contains("retryLimit 3"), is_set, "{saved}");
+        assert_eq!(saved.contains("retryLimit not set"), !is_set, "{saved}");
+    }
+}

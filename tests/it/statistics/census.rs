@@ -264,3 +264,18 @@ async fn a_wide_queue_is_due_only_after_a_change_that_may_be_unmarked() {
     broker.db.execute(dead).await;
     assert!(is_counted().await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_job_is_listed_before_partitions_with_more_lag() {
+    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
+    for (partition, messages, keeps_order) in [("behind", 5, false), ("held", 1, true)] {
+        broker.push_ids("q", partition, numbered("m", 0..messages)).await;
+        let pop = Pop::partition("q", partition).group("g").all().batch(1).set("keepOrder", keeps_order);
+        let mut item = broker.pop(&pop).await.messages[0].item("failed");
+        (item["delayMs"], item["keepOrder"]) = (json!(3_600_000), json!(keeps_order));
+        broker.ack_one("g", item).await;
+    }
+    broker.run_now("statistics").await;
+    let first = "SELECT p.name::text FROM queen.group_stats, queen.log_partitions p WHERE p.id = slowest_partitions[1]";
+    assert_eq!(sqlx::query_scalar::<_, String>(first).fetch_one(&broker.db.pool).await.unwrap(), "held");
+}

@@ -59,6 +59,7 @@ CROSS JOIN LATERAL (
       greatest(coalesce(c.committed, CASE WHEN g.mode IS NOT NULL THEN {start_of} END), p.log_start - 1) AS done,
       CASE WHEN c.attempt_start > c.committed AND c.not_before IS NULL
         THEN c.attempts - c.batch_retry_count - coalesce(c.excused_attempts, 0) END AS uncharged,
+      CASE WHEN c.held_offset > c.committed THEN c.batch_retry_count + 2 END AS held_rank,
       {consumed} + coalesce(c.handed_out - c.committed, 0) AS consumed
     FROM (SELECT * FROM sources OFFSET 0) p, LATERAL (SELECT (p.stored).*) c, LATERAL (SELECT (p.reader).*) g OFFSET 0),
   backlogs AS NOT MATERIALIZED (
@@ -85,7 +86,7 @@ CROSS JOIN LATERAL (
       THEN queen.limited_until(id, group_id, slots_taken, rate_at, q.slots, q.rate, statement_timestamp()) IS NOT NULL END AS is_full
     FROM backlogs, LATERAL (SELECT greatest(undelayed - handed, 0) + coalesce(due, 0) AS offered) o OFFSET 0),
   pairs AS MATERIALIZED (
-    SELECT id, group_id, lag, jobs, offered, is_full, waiting_jobs, first_waiting IS NOT NULL AS has_waiting, consumed, next_at,
+    SELECT id, group_id, lag, jobs, offered, is_full, waiting_jobs, first_waiting IS NOT NULL AS has_waiting, consumed, next_at, held_rank,
       -- A partition that works at its limit is free for a moment after each ack or token, so it counts as limited for a little longer.
       CASE WHEN paused_until > statement_timestamp() THEN 'p'::"char" WHEN lag = 0 THEN NULL WHEN lease_id IS NOT NULL THEN 'l'
         WHEN not_before > statement_timestamp() THEN 'w' WHEN offered = 0 THEN CASE WHEN lease_ids IS NULL THEN 'w'::"char" ELSE 'l' END
@@ -111,13 +112,15 @@ CROSS JOIN LATERAL (
       sum(least(offered, ceil(nullif(q.rate, 0) * 60)))::bigint AS offered, sum(running) AS running, sum(leased_backlog) AS leased_backlog,
       sum(waiting_jobs) AS waiting_jobs, bool_or(has_waiting) AS has_waiting, sum(jobs) AS jobs, sum(consumed) AS consumed,
       max(delivered_at) AS delivered_at, min(changes_at) AS changes_at, min(next_at) FILTER (WHERE running > 0) AS visible_at,
-      array_agg(id) AS ids, array_agg(lag) AS lags, array_agg(running::int) AS runnings, array_agg(is_stuck) AS stucks, array_agg(waited_at) AS waits
+      array_agg(id) AS ids, array_agg(lag) AS lags, array_agg(running::int) AS runnings, array_agg(waited_at) AS waits,
+      -- The list of problems finds held jobs among the slowest partitions, so they come first, and then the stuck ones.
+      array_agg(coalesce(held_rank, is_stuck::int)) AS ranks
     FROM pairs GROUP BY group_id, state),
   details AS MATERIALIZED (
     SELECT t.*, a.* FROM states t LEFT JOIN LATERAL (
       WITH listed AS NOT MATERIALIZED (
-        SELECT unnest(t.ids) AS id, unnest(t.lags) AS lag, unnest(t.runnings) AS running, unnest(t.stucks) AS is_stuck, unnest(t.waits) AS waited_at),
-      slowest AS MATERIALIZED (SELECT id, lag, running FROM listed ORDER BY is_stuck DESC, lag DESC, waited_at, id LIMIT 100),
+        SELECT unnest(t.ids) AS id, unnest(t.lags) AS lag, unnest(t.runnings) AS running, unnest(t.ranks) AS rank, unnest(t.waits) AS waited_at),
+      slowest AS MATERIALIZED (SELECT id, lag, running FROM listed ORDER BY rank DESC, lag DESC, waited_at, id LIMIT 100),
       sample AS (
         SELECT * FROM slowest UNION (
           SELECT id, lag, running FROM listed WHERE t.partitions > 100
