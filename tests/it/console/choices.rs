@@ -202,3 +202,19 @@ async fn the_retry_limit_is_set_only_when_it_is_typed() {
         assert_eq!(saved.contains("retryLimit not set"), !is_set, "{saved}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_names_the_dead_letters_that_it_removes() {
+    let broker = TestBroker::start().await;
+    give_up(&broker, "q", "p", "g", &[("a", "x"), ("b", "x")]).await;
+    let preview = page(&broker, "group?queue=q&name=g&to=start").await.text;
+    assert_says(&preview, &["2 dead letters will be removed"]);
+    give_up(&broker, "q", "p", "g", &[("c", "x")]).await;
+    let start = [("timestamp", "1970-01-01T00:00:00Z")];
+    let question = submit(&broker, "seek", &fields_of(&preview, "planned"), &start, 200).await;
+    assert_says(&question, &["Nothing was changed", "3 dead letters will be removed"]);
+    assert_says(
+        &submit(&broker, "seek", &fields_of(&question, "outcome"), &start, 200).await,
+        &["Removed 3 dead letters"],
+    );
+}

@@ -57,6 +57,7 @@ pub(super) async fn seek(state: AppState, visitor: Visitor, body: CommandBody) -
                 Some(sought) => span.state.ok {
                     "Moved the consumer group to " (goal(to)) " on " (counted(sought.partitions, "partition")) ". "
                     @if sought.skipped > 0 { "Skipped " (counted(sought.skipped, "unread message")) "." } @else { "No unread message was skipped." }
+                    @if sought.letters > 0 { " Removed " (counted(sought.letters, "dead letter")) "." }
                 },
                 None => span.state.bad { "The consumer group was not moved, because the partition does not exist." },
             }
@@ -67,8 +68,8 @@ pub(super) async fn seek(state: AppState, visitor: Visitor, body: CommandBody) -
 }
 
 /// The counts that must not grow between a preview and its seek.
-fn losses(preview: SeekPreview) -> [i64; 1] {
-    [preview.skipped]
+fn losses(preview: SeekPreview) -> [i64; 2] {
+    [preview.skipped, preview.letters]
 }
 
 /// Asks again after the losses have grown. On a busy queue they never stop growing, so this question has no limit.
@@ -115,11 +116,12 @@ fn label(SeekPreview { again, skipped, .. }: SeekPreview) -> String {
 }
 
 fn effects(to: SeekTo, preview: SeekPreview) -> Html {
-    let SeekPreview { partitions, again, skipped, unread, leases, is_cut, .. } = preview;
+    let SeekPreview { partitions, again, skipped, unread, leases, letters, is_cut, .. } = preview;
     html! {
         ul {
             li { "The consumer group will move to " (goal(to)) " on " @if is_cut { "more than " } (counted(partitions, "partition")) "." }
             @if again > 0 { li { b { (counted(again, "message")) } " will be delivered again." } }
+            @if letters > 0 { li { b { (counted(letters, "dead letter")) } " will be removed, because the group receives those messages again." } }
             @if skipped > 0 { li { b { (counted(skipped, "message")) } " that the group has not acknowledged will be skipped." } }
             @if unread > 0 { li { "The group keeps " (counted(unread, "unread message")) " before this position, because this seek only moves backwards." } }
             @if again == 0 && skipped == 0 && unread == 0 { li { "The group is already at this position, so no messages will be redelivered or skipped." } }
