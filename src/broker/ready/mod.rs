@@ -292,10 +292,13 @@ impl ReadyIndex {
     }
 
     /// Records that retention has deleted unfinished messages, for which follow-ups or a FIFO group may have been waiting.
+    /// The wait of a held job ends with it too.
     pub fn expired(&self, queue: QueueId, partitions: &[PartitionId]) {
         for &partition in partitions {
             for group in self.groups.of_queue(queue, partition..=partition) {
-                group.state().released(partition, Release::acked(false));
+                let mut state = group.state();
+                let release = if state.is_held(partition) { Release::POSTPONED } else { Release::acked(false) };
+                state.released(partition, release);
             }
         }
     }

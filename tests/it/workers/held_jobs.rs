@@ -229,6 +229,9 @@ async fn retention_makes_a_dead_letter_of_a_held_job_and_frees_its_partition() {
         }
         broker.db.age(3000).await;
         broker.push_ids("jobs", "p", ["young"]).await;
+        if failures != 1 {
+            assert!(broker.pop(&Pop::queue("jobs").group(GROUP)).await.is_empty());
+        }
         broker.db.age(1000).await;
         eventually(PATIENCE, async || !broker.db.dead_letters().await.is_empty()).await;
         let [letter] = &broker.db.dead_letters().await[..] else { panic!("another group got a dead letter") };

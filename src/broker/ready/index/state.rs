@@ -350,7 +350,7 @@ impl GroupState {
     }
 
     /// Whether a pop or a check has found the partition unavailable, or a pop is trying it.
-    fn is_held(&self, partition: PartitionId) -> bool {
+    pub fn is_held(&self, partition: PartitionId) -> bool {
         !matches!(self.entries.get(&partition), None | Some(Entry::Waiting { is_deferred: true, .. }))
     }
 

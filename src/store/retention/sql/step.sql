@@ -129,8 +129,9 @@ SELECT ARRAY (SELECT (SELECT coalesce(sum(segments), 0)::bigint FROM deleted WHE
   ARRAY (SELECT (SELECT coalesce(sum(messages), 0)::bigint FROM deleted WHERE rule = n) FROM generate_series(1, 3) n) AS messages,
   ARRAY (SELECT DISTINCT queue_id FROM deleted) AS queues,
   ARRAY (SELECT id FROM taken WHERE before + size > (TABLE reached)) AS unfinished,
-  coalesce(array_agg(queue_id) FILTER (WHERE unread > 0 AND NOT is_skipped), '{}') AS unread_queues,
-  coalesce(array_agg(id) FILTER (WHERE unread > 0 AND NOT is_skipped), '{}') AS unread_partitions,
+  -- A skipped partition may still have lost a held job.
+  coalesce(array_agg(queue_id) FILTER (WHERE unread > 0 AND (NOT is_skipped OR has_errors)), '{}') AS unread_queues,
+  coalesce(array_agg(id) FILTER (WHERE unread > 0 AND (NOT is_skipped OR has_errors)), '{}') AS unread_partitions,
   (TABLE reached) - count(*) FILTER (WHERE is_skipped) AS checked, count(oldest_at) AS relisted, (SELECT count(*) FROM cleared) AS cleared,
   date_part('epoch', clock_timestamp() - statement_timestamp()) AS seconds
 FROM outcomes
