@@ -4,4 +4,7 @@ Empty this set when you record that release.
 """
 
 # Each name has the form in which `check` prints it.
-NAMES: set[str] = set()
+NAMES: set[str] = {
+    # `configure` no longer removes Regent's own options by omission.
+    *(f"metric {name} kind: options_removed" for name in ("regent_problems", "regent_queue_problems")),
+}

@@ -16,7 +16,7 @@ FAILING = {
     "failing-secret-jobs": {**UNORDERED, **ENCRYPTED},
 }
 ERROR = 'Müller said "no" ✓'
-PROBLEMS = {("options_removed", "redeclared"), ("expired_unread", "unread")}
+PROBLEMS = {("expired_unread", "unread")}
 UNFINISHED_REMOVAL = "resources/queues/pushed-again/partitions/a/messages/kept"
 
 
@@ -71,8 +71,6 @@ def fill_released(stand):
 
 
 def fill_problems(stand):
-    for options in ({"maxDeliveries": 7}, {}):
-        stand.api("POST", "configure", {"queue": "redeclared", "options": options})
     stand.api("POST", "configure", {"queue": "unread", "options": {**FOREVER, "retentionEnabled": True, "retentionSeconds": 1}})
     stand.pop("unread", "workers")
     push(stand, "unread", "a", "expired")
@@ -124,7 +122,6 @@ def renew(stand):
     """Dates today the rows that last for an hour, a day or a year. Call this before a broker migrates the restored database."""
     stand.sql(
         """UPDATE queen.unread_expiries SET last_at = now();
-           UPDATE queen.queues SET options_removed_at = now() WHERE name = 'redeclared';
            UPDATE queen.deleted_queues SET deleted_at = now() WHERE name = 'deleted-sqs';
            UPDATE queen.traces SET created_at = now()"""
     )

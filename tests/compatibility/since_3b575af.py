@@ -7,7 +7,7 @@ It also covers cron expressions that this release misread, whose schedules must 
 from datetime import datetime, timedelta
 
 from since_11b5709 import UNORDERED, ack, lease, push
-from since_8438b01 import schedule
+from since_8438b01 import store_cron
 from since_c4abe8e import FOREVER, create
 from stand import Stand, same
 
@@ -33,8 +33,7 @@ def fill_database(stand: Stand) -> None:
         create(stand, queue, ["failed"], options | {"encryptionEnabled": True})
         ack(stand, lease(stand, queue), "failed", error=ERROR, delayMs=1)
 
-    schedule(stand, "cron-misread", "misread", repeat={"cron": MISREAD_CRON, "missed": "all"})
-    stand.sql("UPDATE queen.timers SET deliver_at = '2027-01-03Z', fire_at = '2027-01-03Z' WHERE key = 'misread'")
+    store_cron(stand, "misread", MISREAD_CRON, "2027-01-03")
 
 
 def check(stand: Stand) -> None:

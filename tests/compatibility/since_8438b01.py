@@ -40,6 +40,18 @@ def schedule(stand: Stand, queue: str, key: str, **more: Any) -> None:
     assert stand.api("POST", "timers", {"operations": [timer]})["results"][0]["ok"]
 
 
+def store_cron(stand: Stand, key: str, cron: str, first_day: str) -> None:
+    """Leaves a timer as an earlier release did. The API now refuses some of their expressions, and moves a past time to the present.
+
+    With runs to catch up on, the check sees several of them on any day.
+    """
+    schedule(stand, f"cron-{key}", key, repeat={"cron": "0 0 * * *", "missed": "all"})
+    stand.sql(
+        f"""UPDATE queen.timers SET deliver_at = '{first_day}Z', fire_at = '{first_day}Z', repeat = replace(repeat, '0 0 * * *', '{cron}')
+            WHERE key = '{key}'"""
+    )
+
+
 def partition_path(queue: str, partition: str) -> str:
     return f"consumer-groups/workers/queues/{queue}/partitions/{partition}"
 
@@ -97,9 +109,7 @@ def fill_timers(stand: Stand) -> None:
         schedule(stand, "appointments", key, deliverAt=(now + timedelta(seconds=seconds)).isoformat())
     schedule(stand, "cron-minute-step", "minute-step", delayMs=0, repeat={"cron": "0/15 * * * *"})
     for key, (cron, first_day, _) in DAILY_CRONS.items():
-        schedule(stand, f"cron-{key}", key, repeat={"cron": cron, "missed": "all"})
-        # The API takes a past time as the current time. With runs to catch up on, the check sees several of them on any day.
-        stand.sql(f"UPDATE queen.timers SET deliver_at = '{first_day}Z', fire_at = '{first_day}Z' WHERE key = '{key}'")
+        store_cron(stand, key, cron, first_day)
 
 
 def fill_unfinished_operation(stand: Stand) -> str:
