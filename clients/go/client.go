@@ -123,7 +123,14 @@ func (c *Client) Request(ctx context.Context, method, path string, body, result 
 		return fmt.Errorf("regent: the path %q must start with a slash", path)
 	}
 	var response []byte
-	r := request{method: method, path: path, value: body, unrepeatable: method != http.MethodGet, timeout: c.config.Timeout}
+	r := request{method: method, path: path, unrepeatable: method != http.MethodGet, timeout: c.config.Timeout}
+	if body != nil {
+		text, err := encodeJSON(&body)
+		if err != nil {
+			return fmt.Errorf("regent: encoding the request: %w", err)
+		}
+		r.body = func() []byte { return text }
+	}
 	r.parse = func(data []byte) error { response = slices.Clone(data); return nil }
 	if err := c.do(ctx, r); err != nil || result == nil || len(response) == 0 {
 		return err

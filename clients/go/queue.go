@@ -3,6 +3,7 @@ package regent
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -54,8 +55,11 @@ type QueueOptions struct {
 
 // Declare creates the queue, or changes the given options. It is safe to call at every start.
 func (q *Queue[T]) Declare(ctx context.Context, options *QueueOptions) error {
-	if q.client.recorder != nil {
-		return nil
+	if orZero(orZero(options).RetryLimit) == Unlimited {
+		return errors.New("regent: only WorkOptions.RetryLimit can be Unlimited")
+	}
+	if err := checkName(q.name); err != nil || q.client.recorder != nil {
+		return err
 	}
 	body := map[string]any{"queue": q.name, "mode": "merge", "labelsFromName": true, "strict": true, "options": orZero(options).byName()}
 	var reply struct {

@@ -79,7 +79,7 @@ type transientError struct {
 // do sends a request, with retries and failover.
 func (c *Client) do(ctx context.Context, r request) error {
 	if r.value != nil {
-		body, err := encodeJSON(&r.value)
+		body, err := json.Marshal(r.value)
 		if err != nil {
 			return fmt.Errorf("regent: encoding the request: %w", err)
 		}
