@@ -38,9 +38,10 @@ type poller struct {
 	warnedOfLimit bool
 
 	// These describe the latest attempt to pop.
-	sentAt time.Time
-	head   []byte // the start of the response, until it has named the lease
-	lease  *lease
+	sentAt   time.Time
+	head     []byte // the start of the response, until it has named the lease
+	received int    // bytes
+	lease    *lease
 }
 
 // poll pops until the worker stops, or has found its queue empty.
@@ -124,10 +125,14 @@ func (p *poller) pop(size int, wait time.Duration) (response popped, err error) 
 
 // beginAttempt returns the rest of the query.
 func (p *poller) beginAttempt(size int, wait time.Duration) string {
-	if p.dropLease(); !p.sentAt.IsZero() {
+	if p.lease != nil {
+		// The response has broken off, and the link may always do so at that size.
+		p.popBytes = max(min(p.popBytes, p.received/2), minPopBytes)
+		p.dropLease()
+	} else if !p.sentAt.IsZero() {
 		p.shrinkPops()
 	}
-	p.sentAt, p.head = time.Now(), p.head[:0]
+	p.sentAt, p.head, p.received = time.Now(), p.head[:0], 0
 	query := fmt.Sprintf("&timeout=%d&batch=%d&partitions=%[2]d&maxBytes=%d", wait.Milliseconds(), size, p.popBytes)
 	if p.Start == "" {
 		query += fmt.Sprintf("&guardStart=true&workerAgeMs=%d", milliseconds(time.Since(p.began)))
@@ -139,7 +144,7 @@ func (p *poller) shrinkPops() { p.popBytes = max(min(p.popBytes, firstPopBytes)/
 
 // readHead finds the lease at the start of a response, so that it is renewed while the jobs arrive.
 func (p *poller) readHead(piece []byte) {
-	if p.lease != nil || len(p.head) >= maxHeadBytes {
+	if p.received += len(piece); p.lease != nil || len(p.head) >= maxHeadBytes {
 		return
 	}
 	p.head = append(p.head, piece[:min(len(piece), maxHeadBytes)]...)
