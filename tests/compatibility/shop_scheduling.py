@@ -44,8 +44,6 @@ class Scheduling(Shop):
             ("hooks", {"maxConcurrencyPerPartition": 2, "maxRatePerPartition": 0.001}),
         ):
             same(fields([self.stand.api("GET", f"resources/queues/{self.queue(queue)}")["options"]], options), [options], "the options")
-        # The worker would not wait for these messages, which were pushed from SQL.
-        self.stand.read(self.queue("exports"), "recorder", 2)
 
     def check_timers(self):
         trial = self.timer("trial")
