@@ -134,6 +134,7 @@ async fn a_failed_message_keeps_its_place_unless_the_command_has_a_limit() {
 async fn a_response_that_arrives_after_its_lease_has_ended_is_not_processed() {
     let respond = async |uri: Uri, _body: String| match uri.path() {
         "/api/v1/pop/queue/q" => {
+            // The lease ends while the response is under way.
             let_time_pass(Duration::from_secs(1)).await;
             let message = json!({"transactionId": "m", "partitionId": "p", "leaseId": "l", "consumerGroup": "g", "partition": "p",
                                  "createdAt": "", "deliveryAttempt": 1, "attempt": 1, "failures": 0, "data": "outdated"});

@@ -84,12 +84,13 @@ async fn a_program_that_cannot_run_stops_the_command_and_fails_no_message() {
     for (group, program, deploy) in [("a", "./job.sh", "rm"), ("b", "./job.sh", "chmod -x"), ("c", "sh job.sh", "rm")] {
         fs::write(&file, format!("#!/bin/sh\n{deploy} job.sh\n")).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
-        let line = ["consume", "q", "-g", group, "-n", "3", "--exec", program];
+        let line = ["consume", "q", "-g", group, "--from", "start", "-n", "3", "--exec", program];
         let said = printed(&command(&broker, &line).current_dir(folder.path()).output().await.unwrap(), 1, &line);
         assert!(said.contains("1 completed, 0 failed") && said.contains("cannot run"), "{said}");
     }
     says(&broker, 2, &["consume", "q", "-n", "3", "--exec", "python3 mistyped.py"]).await;
-    let mut unread = command(&broker, &["consume", "q", "-n", "3", "--exec", "yes"]).spawn().unwrap();
+    let mut unread =
+        command(&broker, &["consume", "q", "--from", "start", "-n", "3", "--exec", "yes"]).spawn().unwrap();
     drop(unread.stdout.take());
     printed(&unread.wait_with_output().await.unwrap(), 0, &[]);
     assert!(broker.db.dead_letters().await.is_empty());
@@ -107,7 +108,7 @@ async fn a_removed_script_is_noticed_however_the_command_names_it() {
         [("a", "cd app && sh job.sh"), ("b", "cat | sh app/job.sh"), ("c", r#"sh "$APP"/job.sh"#), ("d", "bash job.sh")]
     {
         fs::write(app.join("job.sh"), r#"rm "$APP/job.sh""#).unwrap();
-        let line = ["consume", "q", "-g", group, "-n", "3", "--exec", program];
+        let line = ["consume", "q", "-g", group, "--from", "start", "-n", "3", "--exec", program];
         let mut worker = command(&broker, &line);
         worker.current_dir(folder.path()).env("APP", &app).env("PATH", &path);
         let said = printed(&worker.output().await.unwrap(), 1, &line);

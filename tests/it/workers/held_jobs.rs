@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::{GROUP, expire, jobs, nack, pop, settle};
-use crate::harness::{Client, Message, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Client, Database, Message, PATIENCE, Pop, Road, TestBroker, eventually};
 use crate::transfer::{export, import};
 
 /// This many deliveries stand for no limit.
@@ -98,7 +98,6 @@ async fn the_workers_limit_outranks_the_queues_which_outranks_the_default() {
         let letters = broker.db.dead_letters().await.iter().filter(|letter| letter.queue_name == queue).count();
         assert_eq!((runs, letters), limit.map_or((ENDLESS, 0), |limit| (limit + 1, 1)), "{queue}");
     }
-    assert_eq!(broker.metric("regent_pop_stuck_deliveries_total").await, 0.0);
     for bad in ["-1", "1.5", "many"] {
         broker.pop_reply(&pop().set("retryLimit", bad)).await.expect(400);
         broker.ack_reply(&json!({ "acknowledgments": [{ "retryLimit": bad }] })).await.expect(400);
@@ -259,4 +258,19 @@ async fn an_export_keeps_a_set_limit_and_a_pause_after_crashes() {
         let body = target.pop_reply(&pop).await.expect(200).json();
         assert_eq!((&body["retryLimit"], body["messages"][0].get("retryLimit")), (&json!(3), limit));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_retries_of_a_held_job_do_not_count_as_stuck() {
+    // Brokers in the test process share their metrics.
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    client.configure("jobs", json!({ "retryDelayMax": 1 })).await;
+    client.push_ids("jobs", "p", ["m0"]).await;
+    for _ in 0..ENDLESS {
+        let message = client.pop(&worker().wait_ms(20_000)).await.messages.remove(0);
+        assert!(client.ack_one(GROUP, failure(&message)).await.success);
+    }
+    assert_eq!(client.metric("regent_pop_stuck_deliveries_total").await, 0.0);
 }

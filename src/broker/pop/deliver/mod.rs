@@ -377,6 +377,7 @@ impl Deliverer {
         let unread: Vec<_> = delivered.iter().filter(|part| part.end.is_none()).map(|part| part.span.lease()).collect();
         if !unread.is_empty() {
             self.lease_returns.release(&unread).await?;
+            self.restore_turns(delivered);
         }
         for Delivered { span, end, .. } in delivered {
             if let Some(end) = end.filter(|end| *end != span.claimed.last) {
@@ -450,15 +451,20 @@ impl Deliverer {
             }
             (claimed.first, claimed.last) = (first, last);
         }
+        self.unordered.release(&released, Unacked::Undelivered).await?;
+        self.restore_turns(delivered);
+        delivered.retain(|part| part.end.is_some());
+        Ok(())
+    }
+
+    /// Offers the released partitions for which the response had no room to the next pop. At the end of the list, a partition
+    /// with large messages could lose its turn again and again.
+    fn restore_turns(&self, delivered: &[Delivered]) {
         let partitions = delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition);
         let unserved =
             partitions.filter(|parts| parts.iter().all(|part| part.end.is_none() && part.is_before_size_limit));
-        let unserved: Vec<_> = unserved.map(|parts| (parts[0].span.group, parts[0].span.claimed.partition)).collect();
-        delivered.retain(|part| part.end.is_some());
-        self.unordered.release(&released, Unacked::Undelivered).await?;
-        // Behind the partitions that were served, these would lose their turn again and again.
-        self.ready.groups.restore_turns(&unserved);
-        Ok(())
+        let cursors: Vec<_> = unserved.map(|parts| (parts[0].span.group, parts[0].span.claimed.partition)).collect();
+        self.ready.groups.restore_turns(&cursors);
     }
 
     /// Returns the `maxMessagesPerSecond` tokens of the messages that were leased and not delivered, because a pop pays
