@@ -95,8 +95,12 @@ async fn a_program_gets_each_partition_in_order_and_its_exit_code_decides() {
     assert_eq!(seen, ["1:1\nbad:1\nbad:2\n3:1\n", "1:1\n2:1\n3:1\n"]);
     let reasons: Vec<String> = broker.db.dead_letters().await.into_iter().map(|letter| letter.reason).collect();
     assert_eq!(reasons, ["exit code 3: cannot parse bad"]);
-    let said =
-        says(&broker, 0, &["consume", "q", "--exec", "exec sleep 600", "--timeout", "50ms", "--count", "1"]).await;
+    let said = says(
+        &broker,
+        0,
+        &["consume", "q", "--from", "start", "--exec", "exec sleep 600", "--timeout", "50ms", "--count", "1"],
+    )
+    .await;
     assert!(said.contains("failed: timed out after 50ms"), "{said}");
 }
 

@@ -71,7 +71,12 @@ async fn a_namespace_is_consumed_and_each_message_names_its_queue() {
     let popped = answers(&broker, &["pop", "--task", "send", "-g", "g", "--wait", "20s", "--ack"]).await;
     assert!(popped["queue"] == "urgent" || popped["queue"] == "bulk", "{popped}");
     let program = "echo from $REGENT_MESSAGE_QUEUE";
-    let said = says(&broker, 0, &["consume", "--namespace", "mail", "-g", "all", "-n", "4", "--exec", program]).await;
+    let said = says(
+        &broker,
+        0,
+        &["consume", "--namespace", "mail", "-g", "all", "--from", "start", "-n", "4", "--exec", program],
+    )
+    .await;
     assert_eq!(["from urgent", "from bulk"].map(|line| said.matches(line).count()), [2, 2], "{said}");
 }
 
