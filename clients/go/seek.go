@@ -42,9 +42,10 @@ type SeekOptions struct {
 
 // A SeekResult is the effect of a seek.
 type SeekResult struct {
-	PartitionsUpdated int64
-	Skipped           int64 // unfinished messages that the group no longer receives
-	ReadAgain         int64 // finished messages that it receives again; only a dry run counts them
+	PartitionsUpdated  int64
+	Skipped            int64 // unfinished messages that the group no longer receives
+	ReadAgain          int64 // finished messages that it receives again; only a dry run counts them
+	DeadLettersRemoved int64 // those of the group whose messages it receives again
 }
 
 // Seek moves a consumer group back, so that it receives the messages from a position on again. It ends the group's leases on those.

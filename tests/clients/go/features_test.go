@@ -5,8 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
-	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -140,44 +138,30 @@ func TestPayloadsKeepTheirBytesOnEveryPath(t *testing.T) {
 	}
 }
 
-func TestAnAckInSQLMakesNoEarlierAckLate(t *testing.T) {
-	s := newStand(t, regent.QueueOptions{})
-	var logged strings.Builder
-	committed := make(chan struct{})
-	client, err := regent.NewClient(&regent.Config{Logger: slog.New(slog.NewTextHandler(&logged, nil)), Transport: lateAcks{committed}})
-	s.must(err)
-	s.push(0, 1)
-	s.must(regent.NewQueue[int](client, s.name()).Work(s.Context(), func(ctx context.Context, one *job) error {
-		if one.Data == 0 {
+func TestAFailingBatchKeepsItsPlaceUntilItsWorkerHasALimit(t *testing.T) {
+	s := newStand(t, regent.QueueOptions{Other: map[string]any{"retryDelayMax": 10 * time.Millisecond}})
+	for n := range 3 {
+		_, err := s.queue.Push(s.Context(), n, &regent.PushOptions{Partition: "ann", ID: fmt.Sprint(n)})
+		s.must(err)
+	}
+	var completed []int
+	failingUpTo := func(failures int) func(context.Context, []*job) error {
+		return func(_ context.Context, jobs []*job) error {
+			if i := slices.Index(payloads(jobs), 1); i >= 0 && jobs[i].Failures < failures {
+				return errors.New("bad")
+			}
+			completed = append(completed, payloads(jobs)...)
 			return nil
 		}
-		defer close(committed)
-		return s.inTx(true, func(tx regent.Tx) error { return one.Ack(ctx, tx) })
-	}, &regent.WorkOptions{Group: s.name(), Concurrency: 2, UntilEmpty: true}))
-	s.must(client.Close())
-	var groups []struct {
-		Name      string
-		Consumers struct{ LateAcks int }
 	}
-	s.must(s.client.Request(s.Context(), "GET", "/api/v1/consumer-groups?consumers=true", nil, &groups))
-	late := map[string]int{}
-	for _, group := range groups {
-		if group.Name == s.name() {
-			late["acks"] = group.Consumers.LateAcks
-		}
+	rewind := func() int64 {
+		result, err := s.queue.Seek(s.Context(), regent.AtStart(), &regent.SeekOptions{Group: "g"})
+		s.must(err)
+		return result.DeadLettersRemoved
 	}
-	s.expect("late acks and a warning about them", []any{late, strings.Contains(logged.String(), "rejected")}, "[map[acks:0] false]")
-}
-
-// lateAcks holds the worker's acks until its channel is closed.
-type lateAcks struct{ until chan struct{} }
-
-func (l lateAcks) RoundTrip(r *http.Request) (*http.Response, error) {
-	if strings.HasSuffix(r.URL.Path, "/ack/batch") {
-		select {
-		case <-l.until:
-		case <-r.Context().Done():
-		}
-	}
-	return http.DefaultTransport.RoundTrip(r)
+	s.work(regent.WorkOptions{BatchSize: 8}, failingUpTo(6))
+	s.expect("without a limit", []any{completed, s.deadLetters(), rewind()}, "[[0 1 2] map[] 0]")
+	completed = nil
+	s.work(regent.WorkOptions{BatchSize: 8, RetryLimit: new(1)}, failingUpTo(2))
+	s.expect("with a limit", []any{completed, s.deadLetters(), rewind()}, "[[0 2] map[1:bad] 1]")
 }

@@ -45,7 +45,7 @@ def ledger(case: Case) -> None:
         return case.drive("ledger_work", group=group, concurrency=3, lease=4, urls=urls[::-1] if index else urls, **GROUPS[group])
 
     workers = {(group, index): start(group, index) for group in GROUPS for index in (0, 1)}
-    producer = case.drive("ledger_push", devices=DEVICES, until=case.gate, urls=urls)
+    producer = case.drive("ledger_push", devices=DEVICES, until=case.gate, urls=urls, timeout=15)
     await_progress(case)
     for group in GROUPS:
         expect("the exit code before the kill", workers[group, 0].poll(), None)
@@ -55,11 +55,11 @@ def ledger(case: Case) -> None:
     site.second.kill()
     await_progress(case)
     site.second.start()
-    # Pushes keep their order only within one spool. On a busy machine, the killed broker may have used its own.
-    spooled = set(case.events("buffered"))
     site.stop_database()
-    before = len(case.events("buffered"))
-    wait_until("pushes in the spool", lambda: len(case.events("buffered")) > before + DEVICES)
+    # Only an unordered queue uses the spool.
+    sign = "unavailable" if case.ordered else "buffered"
+    before = len(case.events(sign))
+    wait_until(f"pushes that are {sign}", lambda: len(case.events(sign)) >= before + DEVICES)
     site.restart_database()
     wait_until("the database", lambda: subprocess.run([f"{site.bin_dir}/pg_isready", "-q", "-d", site.database]).returncode == 0)
     await_progress(case)
@@ -75,6 +75,7 @@ def ledger(case: Case) -> None:
         case.stop(worker)
     for (group, device), numbers in booked(case).items():
         once = numbers if "sql" in GROUPS[group] else list(dict.fromkeys(numbers))
-        keeps_order = case.ordered and device not in spooled
-        expect(f"entries of {device} in {group}", once if keeps_order else sorted(once), list(range(produced[device])))
+        expect(f"entries of {device} in {group}", once if case.ordered else sorted(once), list(range(produced[device])))
+    if case.ordered:
+        expect("spooled pushes", case.events("buffered"), [])
     expect("dead letters", case.dead_letters(), {})

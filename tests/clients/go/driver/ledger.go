@@ -33,6 +33,7 @@ func ledgerPush(ctx context.Context) error {
 				}
 				results, err := queue.PushMany(ctx, messages)
 				for ; err != nil; results, err = queue.PushMany(ctx, messages) {
+					emit("unavailable", fields{"id": next.Device})
 					time.Sleep(100 * time.Millisecond)
 				}
 				if results[0].Status == regent.Buffered {
