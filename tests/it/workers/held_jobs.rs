@@ -217,7 +217,11 @@ async fn crashes_lead_to_a_dead_letter_if_a_limit_was_set_or_no_order_is_at_stak
 async fn retention_makes_a_dead_letter_of_a_held_job_and_frees_its_partition() {
     for (failures, error) in [(1, "no such card"), (4, "no such card"), (0, "crashing")] {
         let broker = TestBroker::sweeping(Road::Fused).await;
-        broker.configure("jobs", json!({ "retentionEnabled": true, "retentionSeconds": 3600 })).await;
+        let mut options = json!({ "retentionEnabled": true, "retentionSeconds": 3600 });
+        if failures == 1 {
+            (options["deadLetterQueue"], options["dlqAfterMaxRetries"]) = (false.into(), false.into());
+        }
+        broker.configure("jobs", options).await;
         broker.push_ids("jobs", "p", ["m0", "m1"]).await;
         let unheld = broker.pop(&Pop::queue("jobs").group("other").all()).await;
         broker.ack_one("other", unheld.messages[0].failed("its own error")).await;
