@@ -29,7 +29,8 @@ macro_rules! basis {
 pub(super) use basis;
 
 /// Finds the changes that no broker has marked. It returns the next small queues in id order, and marks the others if their
-/// basis has changed. A broker that has died may have changed any queue, so then all that are not small are marked.
+/// basis has changed. A broker that has died may have changed any queue, so all that are not small are marked unless
+/// they were counted since.
 const SWEEP: &str = concat!(
     "WITH page AS MATERIALIZED (SELECT * FROM ( \
          SELECT *, sum(CASE WHEN cost <= $5 THEN greatest(cost, 8) ELSE 0 END) OVER (ORDER BY id + 0) AS total, count(*) OVER () AS visited \
@@ -38,10 +39,11 @@ const SWEEP: &str = concat!(
              FROM queen.censuses WHERE queue_id = q.id) m) q WHERE total <= $4), \
      reached AS (UPDATE queen.turns SET reached = coalesce((SELECT max(id) FROM page HAVING max(visited) = $3 OR count(*) < max(visited)), 0) \
        WHERE name = $1), \
+     death AS MATERIALIZED (SELECT max(last_seen) + interval '10 seconds' AS at FROM queen.brokers WHERE last_seen < now() - interval '10 seconds'), \
      outdated AS (SELECT id FROM page q WHERE cost > $5 AND (counted_at > clock_timestamp() OR counted_basis <> (SELECT basis FROM ",
     basis!(),
-    " b)) UNION SELECT queue_id FROM queen.censuses WHERE due_at > now() AND cost > $5 AND EXISTS (SELECT FROM queen.brokers \
-         WHERE last_seen > now() - interval '1 minute' AND last_seen < now() - interval '10 seconds')), \
+    " b)) UNION SELECT queue_id FROM queen.censuses WHERE due_at > now() AND cost > $5 AND (SELECT at FROM death) IS NOT NULL \
+         AND (counted_at < (SELECT at FROM death)) IS TRUE), \
      marked AS (UPDATE queen.censuses SET due_at = now() WHERE queue_id = ANY (ARRAY ( \
        SELECT m.queue_id FROM outdated o, LATERAL (SELECT queue_id FROM queen.censuses \
          WHERE queue_id = o.id AND (due_at <= now()) IS NOT TRUE FOR UPDATE SKIP LOCKED) m))), \

@@ -259,10 +259,12 @@ async fn a_wide_queue_is_due_only_after_a_change_that_may_be_unmarked() {
     assert_eq!([is_counted().await, is_counted().await], [true, false]);
     broker.pop(&Pop::partition("q", "missing").group("new").all()).await;
     assert_eq!([is_counted().await, is_counted().await], [true, false]);
+    // A broker has died, and no other has run for minutes.
     let dead = "INSERT INTO queen.brokers (id, name, last_seen, schema_version) \
-                VALUES (gen_random_uuid(), 'dead', now() - interval '20 s', 1000000)";
+                VALUES (gen_random_uuid(), 'dead', now() - interval '3 minutes', 1000000);
+                UPDATE queen.censuses SET counted_at = counted_at - interval '4 minutes'";
     broker.db.execute(dead).await;
-    assert!(is_counted().await);
+    assert_eq!([is_counted().await, is_counted().await], [true, false]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
