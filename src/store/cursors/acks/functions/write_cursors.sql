@@ -1,3 +1,6 @@
+-- The form without `held`. Release 0.8.0 calls it, and the default lets those calls reach the new form.
+DROP FUNCTION IF EXISTS queen.write_cursors(tid[], bigint[], int[], boolean[], float8[], bytea[], boolean[]);
+
 -- Writes the outcome of acks into cursors that the transaction has locked. Every ack on an ordered queue calls this function, except
 -- the fast path (sql/advance.sql), which must have the same effect (I6).
 --
