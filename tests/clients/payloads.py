@@ -36,10 +36,10 @@ def exact_payloads(case: Case) -> None:
 def invalid_bytes(case: Case) -> None:
     """A payload that is not what its header says fails alone"""
     case.declare(retryLimit=0)
-    invalid = {"characters": "/w*=", "padding": "/wA", "url": "_wA=", "number": 7, "null": None, "other": "/wA="}
+    invalid = {"characters": "/w*=", "padding": "/wA", "url": "_wA=", "lines": "/w\nA=", "number": 7, "null": None, "other": "/wA="}
     items = [{"queue": case.queue, "transactionId": name, "payload": data, "headers": ENCODED} for name, data in invalid.items()]
     items[-1]["headers"] = {"payload-encoding": "gzip"}
-    items.append({"queue": case.queue, "payload": "/wA=", "headers": ENCODED})
+    items.append({"queue": case.queue, "payload": "/wA=", "headers": {"Payload-Encoding": "base64"}})
     case.request("POST", "/push", {"items": items})
     case.drive("relay")
     wait_until("all outcomes", lambda: case.events("received") and case.depth("pending") == 0)

@@ -1,6 +1,6 @@
 import { randomUUIDv7 } from "node:crypto";
 import { types } from "node:util";
-import { ENCODING_HEADER, wrapBytes } from "./bytes.js";
+import { encodingHeaderIn, wrapBytes } from "./bytes.js";
 import type { Http } from "./http.js";
 import { flag, optionalText, text, textHeaders, type Name } from "./values.js";
 
@@ -87,7 +87,8 @@ export function contentToSend(payload: unknown, { headers, waitForEarlier }: Mes
 
 /** The headers that the application sees. The others describe one message, so a handler must not pass them on. */
 export function visibleHeaders(headers: Message["headers"]): Message["headers"] {
-  return without(headers, [WAIT_HEADER, ENCODING_HEADER]);
+  const encoding = encodingHeaderIn(headers);
+  return without(headers, encoding ? [WAIT_HEADER, encoding] : [WAIT_HEADER]);
 }
 
 function without(headers: Message["headers"], names: string[]): Message["headers"] {
