@@ -213,6 +213,10 @@ func TestBadInputIsRefusedWithoutARequest(t *testing.T) {
 		expect(t, "NaN is refused", err != nil, true)
 		expectText(t, "a queue without a retry limit", q.Declare(t.Context(), &regent.QueueOptions{RetryLimit: new(regent.Unlimited)}), "WorkOptions")
 		expectText(t, "a request's body", client.Request(t.Context(), "POST", "/", []string{"\xff"}, nil), "UTF-8")
+		for _, o := range []regent.SeekOptions{{Partition: ".."}, {Partition: "x/../.."}, {Group: "."}, {Group: "\xff"}} {
+			_, err := q.Seek(t.Context(), regent.AtStart(), &o)
+			expectText(t, fmt.Sprintf("a seek with %+v", o), err, "URL's path")
+		}
 		for _, to := range []regent.Position{{}, regent.AtOffset(1)} {
 			_, err := q.Seek(t.Context(), to, nil)
 			expect(t, fmt.Sprintf("a seek to %+v is refused", to), err != nil, true)

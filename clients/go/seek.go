@@ -5,9 +5,13 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/url"
+	"slices"
+	"strings"
 	"time"
+	"unicode/utf8"
 )
 
 // A Position is the target of [Queue.Seek].
@@ -58,7 +62,7 @@ func (q *Queue[T]) Seek(ctx context.Context, to Position, options *SeekOptions) 
 	case to.field == "offset" && o.Partition == "":
 		return result, errors.New("regent: AtOffset needs a Partition, because each has its own offsets")
 	}
-	if err := checkName(q.name); err != nil {
+	if err := cmp.Or(checkName(q.name), checkSegment(q.name), checkSegment(o.Group), checkSegment(o.Partition)); err != nil {
 		return result, err
 	}
 	path := "/api/v1/consumer-groups/" + url.PathEscape(cmp.Or(o.Group, defaultGroup)) + "/queues/" + url.PathEscape(q.name)
@@ -75,4 +79,13 @@ func (q *Queue[T]) Seek(ctx context.Context, to Position, options *SeekOptions) 
 		parse: func(data []byte) error { return fromBroker(json.Unmarshal(data, &reply) == nil && reply.Success) },
 	})
 	return reply.SeekResult, err
+}
+
+// checkSegment refuses a name with which a proxy that normalises paths would turn the seek into one of a whole queue, or of another.
+func checkSegment(name string) error {
+	parts := strings.Split(name, "/")
+	if slices.Contains(parts, ".") || slices.Contains(parts, "..") || !utf8.ValidString(name) {
+		return fmt.Errorf("regent: %q cannot be part of a URL's path", name)
+	}
+	return nil
 }
