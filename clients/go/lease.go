@@ -8,6 +8,8 @@ import (
 	"time"
 )
 
+const minRenewalTime = 3 * time.Second
+
 // A lease covers the jobs of one pop. The first group of its fields is set before its jobs start.
 type lease struct {
 	id          string
@@ -22,6 +24,14 @@ type lease struct {
 	// Jobs that handlers have acknowledged in their own transactions. One that was rolled back returns when the lease expires,
 	// so the broker is asked about them only if the lease is renewed for other jobs.
 	unverified []*delivery
+}
+
+// begin puts the first renewal a third of the lease after the response, because a renewal breaks an ack under REPEATABLE READ.
+// It comes sooner if a late response or a short lease would leave it too little time.
+func (l *lease) begin(requestedAt time.Time, d time.Duration) {
+	l.extend(requestedAt, d)
+	spare := d - d/3 - max(d/3, minRenewalTime)
+	l.renewAt = l.renewAt.Add(max(min(time.Since(requestedAt), spare), 0))
 }
 
 func (l *lease) extend(from time.Time, d time.Duration) {

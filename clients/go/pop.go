@@ -162,7 +162,7 @@ func (p *poller) holdLease(head leaseHead) {
 	p.lease = &lease{id: head.LeaseID, users: 1}
 	p.update(func(s *state) {
 		s.leaseTime = cmp.Or(time.Duration(head.LeaseSeconds)*time.Second, s.leaseTime)
-		p.lease.extend(p.sentAt, s.leaseTime)
+		p.lease.begin(p.sentAt, s.leaseTime)
 		s.leases[p.lease] = struct{}{}
 	})
 }

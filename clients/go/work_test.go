@@ -234,3 +234,20 @@ func TestAJobNamesItsProducer(t *testing.T) {
 		expect(t, "the producer", producer, "shop")
 	})
 }
+
+func TestTheFirstRenewalComesAThirdOfTheLeaseAfterTheJob(t *testing.T) {
+	for duration, renewals := range map[time.Duration]int{9 * time.Second: 0, 11 * time.Second: 1} {
+		scripted(t, regent.Config{}, func(t *testing.T, s *script, _ *regent.Client, q *regent.Queue[int]) {
+			s.deliver(1, "")
+			respond := s.respond
+			s.respond = func(r *http.Request, body []byte) (*http.Response, error) {
+				if r.Method == "GET" {
+					time.Sleep(9 * time.Second)
+				}
+				return respond(r, body)
+			}
+			q.Work(workFor(t, time.Minute), func(context.Context, *regent.Job[int]) error { time.Sleep(duration); return nil }, nil)
+			expect(t, fmt.Sprint("renewals for a job of ", duration), s.count("extend"), renewals)
+		})
+	}
+}
