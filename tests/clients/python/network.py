@@ -141,7 +141,8 @@ def a_push_whose_caller_has_given_up_is_not_sent_again(t):
 def a_caller_that_gives_up_moves_the_client_to_the_next_broker(t):
     async def look_up():
         with raises(TimeoutError, ""):
-            await asyncio.wait_for(t.queue.status("a", partition="a"), 0.5)
+            await asyncio.wait_for(asyncio.gather(t.queue.status("a", partition="a"), t.queue.push("cancelled")), 0.5)
+        await t.queue.push("b")
         equal((await t.queue.status("a", partition="a")).id, "a")
 
     if not t.blocking:
@@ -149,6 +150,7 @@ def a_caller_that_gives_up_moves_the_client_to_the_next_broker(t):
         t.connect([f"http://127.0.0.1:{silent.getsockname()[1]}", os.environ["REGENT_URL"]], timeout=math.inf)
         t.push("a")
         asyncio.run(asyncio.wait_for(look_up(), TIMEOUT))
+        equal(t.depth(), 2)
 
 
 @trial

@@ -198,6 +198,13 @@ class Decisions(ConsumerTest):
                     pass
             self.assertEqual("abandoned" in str(consumer.failure), count > 10)
 
+    def test_only_jobs_with_an_unexplained_delivery_take_turns(self):
+        for failures, both_run in ((4, True), (3, False)):
+            suspect = {**deliveries("a")[0], "suspect": True, "attempt": 5, "failures": failures}
+            with mock.patch("regent_client._work.suspects._workers", set()):
+                consumers = [self.after_pop(QUEUE, [dict(suspect)]) for _ in range(2)]
+            self.assertEqual([bool(consumer.take(1)) for consumer in consumers], [True, both_run])
+
     def test_retry_delays(self):
         for delays, expected in ((None, [2000, 10_000, 50_000, 2_592_000_000]), ([1, 3], [1000, 3000, 3000, 3000]), ([], [0] * 4)):
             plan = Plan.of(QUEUE, Codec(), print, {"retry_delays": delays})

@@ -1,7 +1,7 @@
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from .._api import Api, Steps
 from .._clock import call_later, monotonic
@@ -12,6 +12,8 @@ from .._pushes import Call, KeyOrder, Line, send_batch
 Key = tuple[asyncio.AbstractEventLoop, str, type[Call]]
 # A new task needs a turn of the loop to reach its push, and another for each `gather` or `TaskGroup` in between.
 START_TURNS = 10
+# A request whose callers have all left gets this long to end, so that the next push does not overtake it.
+DESERTED_SECONDS = 1
 
 
 class Producer:
@@ -24,6 +26,9 @@ class Producer:
         # The event that ends the wait of each crowded line.
         self._waits: dict[Key, asyncio.Event] = {}
         self._tasks: dict[Key, asyncio.Task[None]] = {}
+        self._batches: dict[Key, list[Call]] = {}
+        # The tasks that were cancelled because nobody waited for their request.
+        self._aborted: set[asyncio.Task[None]] = set()
         self._orders: dict[asyncio.AbstractEventLoop, KeyOrder] = {}
         self._held: dict[Call, Key] = {}
         self._finished: dict[Call, asyncio.Future[None]] = {}
@@ -37,8 +42,17 @@ class Producer:
             self._held[push] = key
         try:
             await finished
-        finally:
+        except asyncio.CancelledError:
             push.abandon()
+            if not push.names and (task := self._tasks.get(key)):
+                call_later(DESERTED_SECONDS, partial(self._abort_if_deserted, key, task))
+            raise
+
+    def _abort_if_deserted(self, key: Key, task: asyncio.Task[None]) -> None:
+        """A connection that is slow to open would deliver the pushes long after their callers gave up, and hold up the next broker."""
+        if not task.done() and not task.cancelling() and all(call.outcome is not None for call in self._batches.get(key, ())):
+            self._aborted.add(task)
+            task.cancel()
 
     async def flush(self) -> None:
         """Waits for this loop's pushes, including those whose tasks have been created but have not started."""
@@ -74,11 +88,15 @@ class Producer:
             finally:
                 timer.cancel()
                 del self._waits[key]
-        await self._run(send_batch(self._api, line.start_request()))
+        batch = self._batches[key] = line.start_request()
+        await self._run(send_batch(self._api, batch))
 
     def _sent(self, key: Key) -> None:
         task, line = self._tasks.pop(key), self._lines[key]
-        if error := Cancelled() if task.cancelled() else task.exception():
+        is_cancelled = task.cancelled() and task not in self._aborted
+        self._aborted.discard(task)
+        self._batches.pop(key, None)
+        if error := Cancelled() if is_cancelled else not task.cancelled() and task.exception():
             for push in line:
                 if push.outcome is None:
                     push.fail(error if isinstance(error, Exception) else Cancelled())
@@ -87,7 +105,7 @@ class Producer:
             self._start(key)
         else:
             del self._lines[key]
-        self._finish(key[0], finished, is_cancelled=task.cancelled())
+        self._finish(key[0], finished, is_cancelled)
 
     def _finish(self, loop: asyncio.AbstractEventLoop, finished: list[Call], is_cancelled: bool) -> None:
         """Wakes the callers, and lets the changes that have waited for these calls join their lines."""

@@ -39,7 +39,7 @@ class Suspects:
 
     def admit(self, lease: Lease, deliveries: list[Json], now: float) -> bool:
         """Whether the jobs of a pop may run. The lease must already have its users."""
-        if len(deliveries) > 1 or not deliveries[0].get("suspect"):
+        if len(deliveries) > 1 or not _is_suspect(deliveries[0]):
             return True
         queue = deliveries[0].get("queue")
         with _lock:
@@ -51,3 +51,8 @@ class Suspects:
             if len(_workers) > 1 or self._plan.source.kind == "namespace":
                 self.start_at = now + _random.uniform(*START_DELAY_SECONDS)
         return True
+
+
+def _is_suspect(delivery: Json) -> bool:
+    """The broker also isolates a job that merely keeps failing, which has crashed no process."""
+    return bool(delivery.get("suspect") and delivery["attempt"] > delivery["failures"] + 1)
