@@ -10,7 +10,7 @@ use chrono::{DateTime, Utc};
 use sqlx::postgres::PgRow;
 use sqlx::{FromRow, Row};
 
-use super::turns::{PLANNED_MAX, Turns, in_turn, queue_hash};
+use super::turns::{PLANNED_MAX, TimerPartition, Turns, in_turn, queue_hash};
 use super::{Due, TimerRow, columns, is_unchanged};
 use crate::ids::TenantId;
 use crate::store::Store;
@@ -113,14 +113,13 @@ impl Store {
         lookback: Option<f64>,
     ) -> StoreResult<Vec<Due>> {
         let query = sqlx::query(OLDEST).bind(rows_max).bind(bytes_max).bind(lookback).bind(queues);
-        self.without_held(&query.fetch_all(&self.claims).timed(DURING).await?).await
+        let due = self.decode_with_holds(&query.fetch_all(&self.claims).timed(DURING).await?).await?;
+        Ok(due.into_iter().filter_map(|(timer, is_held)| (!is_held).then_some(timer)).collect())
     }
 
-    /// Decodes the timers, except those whose partition still has a message that was staged before their due time.
-    async fn without_held(&self, rows: &[PgRow]) -> StoreResult<Vec<Due>> {
-        let mut due = decode(rows)?;
-        let partition_of =
-            |(tenant, timer): &Due| (tenant.0, timer.name.queue.clone(), timer.message.partition.clone());
+    /// Decodes the timers, each with whether its partition still has a message that was staged before its due time.
+    async fn decode_with_holds(&self, rows: &[PgRow]) -> StoreResult<Vec<(Due, bool)>> {
+        let due = decode(rows)?;
         let mut partitions = BTreeSet::new();
         for (row, timer) in rows.iter().zip(&due) {
             if row.try_get("has_staged").during(DURING)? {
@@ -128,7 +127,7 @@ impl Store {
             }
         }
         if partitions.is_empty() {
-            return Ok(due);
+            return Ok(due.into_iter().map(|timer| (timer, false)).collect());
         }
         let query = sqlx::query_as(OLDEST_STAGED)
             .bind(partitions.iter().map(|(tenant, ..)| *tenant).collect::<Vec<_>>())
@@ -137,8 +136,11 @@ impl Store {
         let oldest: Vec<(Option<DateTime<Utc>>,)> = query.fetch_all(&self.claims).timed(DURING).await?;
         let oldest: HashMap<_, _> =
             partitions.into_iter().zip(oldest).filter_map(|(key, (at,))| Some((key, at?))).collect();
-        due.retain(|timer| oldest.get(&partition_of(timer)).is_none_or(|staged_at| *staged_at > timer.1.deliver_at));
-        Ok(due)
+        let with_hold = |timer: Due| {
+            let is_held = oldest.get(&partition_of(&timer)).is_some_and(|staged_at| *staged_at <= timer.1.deliver_at);
+            (timer, is_held)
+        };
+        Ok(due.into_iter().map(with_hold).collect())
     }
 
     /// Like [`Store::due_timers`], but takes the timers of all queues in turn. Use it when timers have piled up.
@@ -161,9 +163,21 @@ impl Store {
         while let Some((places, ids)) = turns.candidates(rows_max) {
             let query = sqlx::query(PLANNED).bind(rows_max).bind(bytes_max).bind(places).bind(ids);
             let rows = query.fetch_all(&self.claims).timed(DURING).await?;
-            turns.advance(rows_max, rows.first().map(|row| row.try_get("nth")).transpose().during(DURING)?);
-            if !rows.is_empty() {
-                return self.without_held(&rows).await;
+            let timers = self.decode_with_holds(&rows).await?;
+            let (mut due, mut first_waiting, mut after_last) = (Vec::new(), None, None);
+            for (row, (timer, is_held)) in rows.iter().zip(timers) {
+                let (nth, partition): (i64, _) = (row.try_get("nth").during(DURING)?, partition_of(&timer));
+                after_last = Some(nth + 1);
+                if is_held || turns.holds(&partition) {
+                    turns.hold(partition, nth);
+                } else {
+                    first_waiting.get_or_insert(nth);
+                    due.push(timer);
+                }
+            }
+            turns.advance(rows_max, first_waiting.or(after_last));
+            if !due.is_empty() {
+                return Ok(due);
             }
         }
         self.due_timers(rows_max, bytes_max, lookback).await
@@ -188,6 +202,10 @@ impl Store {
         .timed("finding the next timer")
         .await
     }
+}
+
+fn partition_of((tenant, timer): &Due) -> TimerPartition {
+    (tenant.0, timer.name.queue.clone(), timer.message.partition.clone())
 }
 
 fn decode(rows: &[PgRow]) -> StoreResult<Vec<Due>> {

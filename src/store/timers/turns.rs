@@ -9,7 +9,7 @@
 //!
 //! A plan is only a hint. Its rows are read again before they are used, and ignored if they have changed.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use uuid::Uuid;
@@ -50,12 +50,17 @@ pub(in crate::store) struct PlannedRow {
     queue_hash: i64,
 }
 
+/// A tenant, a queue and a partition.
+pub(super) type TimerPartition = (Uuid, String, String);
+
 /// The rows of a backlog that are handled next.
 #[derive(Debug, Default)]
 pub struct Turns {
     planned: Vec<PlannedRow>,
     /// The number of rows at the start of `planned` that have been handled.
     finished: usize,
+    /// The partitions that this plan passes over, each with the hash of its queue.
+    held: HashMap<TimerPartition, i64>,
     planned_at: Option<Instant>,
     is_turn_of_backlog: bool,
     pace: SearchPace,
@@ -72,6 +77,7 @@ impl Turns {
             let planned = search.await;
             self.pace.searched(begun.elapsed());
             (self.planned, self.finished, self.planned_at) = (planned?, 0, Some(begun));
+            self.held.clear();
         }
         Ok(())
     }
@@ -88,6 +94,17 @@ impl Turns {
         self.finished += first_waiting.map_or(candidates_max(batch), |nth| usize::try_from(nth - 1).unwrap_or(0));
     }
 
+    /// Passes over a partition whose candidate at position `nth` must wait, so that it delays no other. The partition
+    /// stays held until the next plan, because its later timers would otherwise overtake those that were passed.
+    pub(super) fn hold(&mut self, partition: TimerPartition, nth: i64) {
+        let row = self.planned.get(self.finished + usize::try_from(nth - 1).unwrap_or(0));
+        self.held.extend(row.map(|row| (partition, row.queue_hash)));
+    }
+
+    pub(super) fn holds(&self, partition: &TimerPartition) -> bool {
+        self.held.contains_key(partition)
+    }
+
     /// If the next batch belongs to the queues without a backlog, returns the age of the plan and the hashes of the
     /// queues to skip.
     pub(super) fn turn_of_others(&mut self) -> Option<(Duration, Vec<i64>)> {
@@ -97,7 +114,7 @@ impl Turns {
         }
         // A queue that appears in the second half of the plan may have more rows than the plan holds.
         let waiting = self.planned.iter().skip(self.finished.min(self.planned.len() / 2));
-        let busy: HashSet<i64> = waiting.map(|row| row.queue_hash).collect();
+        let busy: HashSet<i64> = waiting.map(|row| row.queue_hash).chain(self.held.values().copied()).collect();
         let age = self.planned_at?.elapsed();
         (busy.len() <= BUSY_QUEUES_MAX).then(|| (age, busy.into_iter().collect()))
     }

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::push;
-use crate::harness::{Client, Database, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::harness::{Client, Database, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 /// Keeps all messages from `queen.push` staged, until the function `refuse` is dropped.
 async fn keep_staged(db: &Database) {
@@ -91,4 +91,20 @@ async fn a_single_broker_checks_the_partitions_that_it_has_cached() {
     assert_eq!(broker.push(paid("p")).await[0].status, "buffered");
     broker.db.execute("DROP FUNCTION refuse CASCADE").await;
     assert_paid_follows_created(&broker, &broker.db, "p", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_messages_that_wait_for_staged_ones_hold_up_no_other_partition() {
+    let broker = TestBroker::tuned(Road::Fused, |config| config.state.timers.fire_batch = 4).await;
+    keep_staged(&broker.db).await;
+    push(&broker.db.pool, "q", "held", "created").await;
+    let delayed = |partition: &str, id: &str| json!({"queue": "q", "partition": partition, "transactionId": id, "payload": 1, "delayMs": 1});
+    let ids = numbered("m", 0..20);
+    broker.push(ids.iter().map(|id| delayed("held", id.as_str())).chain([delayed("free", "last")]).collect()).await;
+    eventually(3 * PATIENCE, async || broker.db.last_offset("q", "free").await == Some(0)).await;
+    broker.db.execute("DROP FUNCTION refuse CASCADE").await;
+    eventually(3 * PATIENCE, async || broker.db.last_offset("q", "held").await == Some(20)).await;
+    let popped = broker.pop(&Pop::partition("q", "held").group("g").all().batch(99).wait_ms(30_000)).await;
+    assert_eq!(popped.ids()[0], "created");
+    assert_eq!(ids, popped.ids()[1..]);
 }
