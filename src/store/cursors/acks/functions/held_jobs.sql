@@ -30,10 +30,8 @@ BEGIN
         IF NOT FOUND THEN
             RETURN false;
         END IF;
-        -- PostgreSQL cannot read an encrypted error.
-        PERFORM queen.stage_letter(part, job.name, job.held_offset, greatest(job.batch_retry_count - 1, 0), concat(
-            'Expired by retention while its partition waited for it', CASE WHEN get_byte(job.last_error, 8) = 0
-            THEN ': ' || (convert_from(queen.error_body(job.last_error), 'UTF8')::json #>> '{}') END));
+        PERFORM queen.stage_letter(part, job.name, job.held_offset, greatest(job.batch_retry_count - 1, 0),
+            concat('Expired by retention while its partition waited for it', ': ' || queen.error_text(job.last_error)));
         PERFORM queen.write_cursors(ARRAY[job.address], ARRAY[job.held_offset], '{0}', '{true}', '{0}');
     END LOOP;
     RETURN true;

@@ -15,6 +15,15 @@ CREATE OR REPLACE FUNCTION queen.error_body(error bytea) RETURNS bytea LANGUAGE 
 RETURN CASE WHEN get_byte(error, 8) < 2 THEN nullif(substr(error, 10), '') END;
 GRANT EXECUTE ON FUNCTION queen.error_body TO PUBLIC;
 
+-- Returns the text of an error, or NULL if it is encrypted, or does not fit the database's encoding.
+CREATE OR REPLACE FUNCTION queen.error_text(error bytea) RETURNS text LANGUAGE plpgsql STRICT AS $$
+BEGIN
+    RETURN CASE WHEN get_byte(error, 8) = 0 THEN convert_from(queen.error_body(error), 'UTF8')::json #>> '{}' END;
+EXCEPTION WHEN data_exception THEN
+    RETURN NULL;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.error_text TO PUBLIC;
+
 -- Returns the error, or NULL if its message was removed or expired while a consumer held it. An error can quote the payload.
 CREATE OR REPLACE FUNCTION queen.unless_removed(part bigint, error bytea) RETURNS bytea LANGUAGE plpgsql STRICT AS $$
 BEGIN
