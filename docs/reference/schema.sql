@@ -30,7 +30,7 @@
 -- 1. Queues and the log
 -- =========================================================================================================================================
 
--- One row per queue, with its tenant, labels and options. removed_options lists those that configure has recently reset by omission. Workers use lease_time only while it equals declared_lease_time.
+-- One row per queue, with its tenant, labels and options. Only release 0.8.0 uses removed_options and options_removed_at. Workers use lease_time only while it equals declared_lease_time, and a retry_limit of 3 only if it equals declared_retry_limit.
 CREATE TABLE queen.queues (
     id                              integer GENERATED ALWAYS AS IDENTITY,
     tenant                          uuid NOT NULL DEFAULT queen.default_tenant(),
@@ -79,6 +79,7 @@ CREATE TABLE queen.queues (
     max_rate_per_partition          double precision NOT NULL DEFAULT 0,
     initial_offset                  bigint NOT NULL DEFAULT 0,
     declared_lease_time             integer,
+    declared_retry_limit            integer,
     PRIMARY KEY (id),
     UNIQUE (tenant, name),
     CONSTRAINT partition_limits_need_unordered
@@ -176,13 +177,14 @@ CREATE TABLE queen.log_txns (
         toast.autovacuum_vacuum_insert_scale_factor = 0.3, toast.autovacuum_vacuum_cost_limit = 2000);
 ALTER TABLE queen.log_txns ALTER COLUMN hashes SET STORAGE EXTERNAL;
 
--- The latest deletion of each queue name, so that spooled or staged messages cannot re-create the queue, nor pops an SQS one.
+-- The latest deletion of each queue name, so that spooled or staged messages cannot re-create the queue, nor pops an SQS one. A re-created queue keeps its encryption.
 CREATE TABLE queen.deleted_queues (
-    tenant      uuid NOT NULL,
-    name        text COLLATE "C" NOT NULL,
-    deleted_at  timestamptz NOT NULL,
-    snapshot    pg_snapshot NOT NULL,
-    had_profile boolean NOT NULL DEFAULT false,
+    tenant        uuid NOT NULL,
+    name          text COLLATE "C" NOT NULL,
+    deleted_at    timestamptz NOT NULL,
+    snapshot      pg_snapshot NOT NULL,
+    had_profile   boolean NOT NULL DEFAULT false,
+    was_encrypted boolean NOT NULL DEFAULT false,
     PRIMARY KEY (tenant, name)
 );
 CREATE INDEX deleted_queues_age ON queen.deleted_queues (deleted_at);
@@ -233,7 +235,7 @@ CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW
     WHEN (old.fenced = new.fenced)
     EXECUTE FUNCTION queen.fence_group();
 
--- The cursors: a group's last completed offset in one partition, with its current lease, retry state, pause and last error.
+-- The cursors: a group's last completed offset in one partition, with its current lease, retry state, held job, pause and last error.
 CREATE TABLE queen.log_consumers (
     partition_id      bigint NOT NULL,
     group_id          integer NOT NULL,
@@ -262,7 +264,8 @@ CREATE TABLE queen.log_consumers (
     running           bigint[],
     rate_at           timestamptz,
     paused_until      timestamptz,
-    pause_set_at      timestamptz
+    pause_set_at      timestamptz,
+    held_offset       bigint
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
@@ -389,14 +392,6 @@ CREATE UNLOGGED TABLE queen.scan_marks (
 ) WITH (vacuum_truncate = off, toast.vacuum_truncate = off);
 ALTER TABLE queen.scan_marks ALTER COLUMN pending SET STATISTICS 0;
 
--- Nothing writes to this table. It exists only because release 0.7.0 reads it.
-CREATE UNLOGGED TABLE queen.older_seeks (
-    one    boolean NOT NULL DEFAULT true,
-    writer xid8 NOT NULL,
-    PRIMARY KEY (one),
-    CHECK (one)
-) WITH (vacuum_truncate = off);
-
 -- The leases and the token bucket of each group whose queue has maxConcurrency or maxMessagesPerSecond.
 CREATE TABLE queen.group_allowances (
     group_id             integer NOT NULL,
@@ -463,7 +458,7 @@ CREATE TRIGGER fence_deleted BEFORE DELETE ON queen.dead_letters FOR EACH ROW
     WHEN (old.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant', true))
     EXECUTE FUNCTION queen.fence_row();
 
--- Bulk operations that replay or delete many dead letters, with their filters and progress. upgraded_holder and partition_holder exist only for release 0.7.0.
+-- Bulk operations that replay or delete many dead letters, with their filters and progress.
 CREATE TABLE queen.letter_jobs (
     id                     uuid NOT NULL,
     tenant                 uuid NOT NULL,
@@ -490,10 +485,8 @@ CREATE TABLE queen.letter_jobs (
     created_at             timestamptz NOT NULL DEFAULT now(),
     ended_at               timestamptz,
     only_failed_group      boolean NOT NULL DEFAULT false,
-    upgraded_holder        uuid,
     started_at             timestamptz,
     partition_name         text,
-    partition_holder       uuid,
     superseded             bigint NOT NULL DEFAULT 0,
     groups_depend_on_queue boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
@@ -539,6 +532,7 @@ CREATE TABLE queen.group_replays (
     failed_group  text COLLATE "C",
     first_offset  bigint,
     is_superseded boolean,
+    hidden_from   text[] COLLATE "C",
     PRIMARY KEY (partition_id, log_offset)
 );
 CREATE INDEX group_replays_due ON queen.group_replays (check_at);
@@ -956,20 +950,15 @@ CREATE INDEX erasures_by_phase ON queen.erasures (phase, erased_at);
 -- 12. Brokers and their spools
 -- =========================================================================================================================================
 
--- The brokers that use this database, with their last heartbeat and version. The knows_ columns and present_since exist only for release 0.7.0.
+-- The brokers that use this database, with their last heartbeat and version.
 CREATE UNLOGGED TABLE queen.brokers (
-    id                  uuid NOT NULL,
-    name                text NOT NULL,
-    last_seen           timestamptz NOT NULL,
-    version             text,
-    knows_group_replays boolean NOT NULL DEFAULT true,
-    present_since       timestamptz DEFAULT now(),
-    knows_tenant_states boolean NOT NULL DEFAULT true,
-    knows_job_queues    boolean NOT NULL DEFAULT true,
-    uses_reported_at    timestamptz,
-    serving_since       timestamptz,
-    knows_waiting_jobs  boolean NOT NULL DEFAULT true,
-    schema_version      bigint,
+    id               uuid NOT NULL,
+    name             text NOT NULL,
+    last_seen        timestamptz NOT NULL,
+    version          text,
+    uses_reported_at timestamptz,
+    serving_since    timestamptz,
+    schema_version   bigint,
     PRIMARY KEY (id)
 );
 
@@ -1249,7 +1238,7 @@ CREATE SEQUENCE queen.last_fence;
 -- 16. Statistics, traces and message history
 -- =========================================================================================================================================
 
--- Totals per queue, which listings read instead of the log. Only release 0.7.0 uses summed_by, summing_at, held and deliverable_since.
+-- Totals per queue, which listings read instead of the log. Only release 0.8.0 writes held and deliverable_since.
 CREATE TABLE queen.stats (
     queue_id          integer NOT NULL,
     partitions        bigint NOT NULL,
@@ -1272,8 +1261,6 @@ CREATE TABLE queen.stats (
     recent_messages   double precision NOT NULL DEFAULT 0,
     recent_seconds    double precision NOT NULL DEFAULT 0,
     check_at          timestamptz,
-    summed_by         uuid,
-    summing_at        timestamptz,
     held              bigint NOT NULL DEFAULT 0,
     deliverable_since timestamptz,
     PRIMARY KEY (queue_id)
@@ -1540,7 +1527,7 @@ CREATE INDEX message_events_message ON queen.message_events (partition_id, hash,
 -- 17. Ids and migrations
 -- =========================================================================================================================================
 
--- The migrations that have been applied, with their checksums.
+-- The migrations that have been applied, with their checksums. The table's comment holds the checksum of the functions.
 CREATE TABLE queen.migrations (
     version        bigint NOT NULL,
     description    text NOT NULL,

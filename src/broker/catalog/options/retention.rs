@@ -7,8 +7,7 @@ use super::{ConfigureError, invalid};
 use crate::store::catalog::queues::QueueOptions;
 
 pub const SWITCH: &str = "retentionEnabled";
-/// This is a value of the switch, and not a field of its own, so that a broker of 0.7.0 refuses the request. It would
-/// otherwise store the period, which then no longer counts as new.
+/// The value of the switch that lets the periods decide.
 pub(super) const AUTO: &str = "auto";
 const PERIODS: [&str; 2] = ["retentionSeconds", "completedRetentionSeconds"];
 
