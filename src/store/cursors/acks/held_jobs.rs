@@ -33,6 +33,6 @@ impl Store {
         error: &LastError,
     ) -> StoreResult<bool> {
         let query = sqlx::query(PAUSE).bind(partition.0).bind(group.0).bind(lease.0).bind(error.pack());
-        Ok(query.execute(&self.pool).timed("pausing a partition").await?.rows_affected() > 0)
+        Ok(query.execute(&self.pool).timed("moving cursors").await?.rows_affected() > 0)
     }
 }

@@ -127,3 +127,20 @@ async fn a_statement_has_series_only_once_it_has_run() {
     stand.client.push_ids("q", "p", ["m"]).await;
     shows(&stand.client, &[(commits, is(1))]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_job_is_counted_and_its_partition_is_named() {
+    let stand = watching("q").await;
+    let client = &stand.client;
+    client.push_ids("q", "p", ["m"]).await;
+    for _ in 0..4 {
+        let mut nack = take(client, "p").await.messages[0].item("failed");
+        nack["keepOrder"] = true.into();
+        assert!(client.ack_one("g", nack).await.success);
+    }
+    let counted =
+        [("regent_problems{kind=held_job}", is(1)), ("regent_held_job_failures{queue=q,group=g,partition=p}", is(4))];
+    shows(client, &counted).await;
+    act(client, "jobs/dead-letter", json!({ "all": true })).await;
+    shows(client, &[("regent_problems{kind=held_job}", is(0))]).await;
+}

@@ -57,7 +57,8 @@ impl Series {
         };
         // Buckets are no labels; routes, background tasks, statements and watched queues bring their series with them.
         let mut labels = self.labels.iter().filter(|(key, _)| {
-            !["le", "route", "loop", "statement", "queue", "group", "holder", "fix"].contains(&key.as_str())
+            !["le", "route", "loop", "statement", "queue", "group", "partition", "holder", "fix"]
+                .contains(&key.as_str())
         });
         ALL.iter().find(is_of).is_some_and(|metric| {
             labels.all(|(key, value)| {
