@@ -138,12 +138,33 @@ async fn a_timer_that_is_deleted_while_it_fires_creates_no_queue() {
         broker.post_json("/api/v1/timers", &json!([timer])).await.expect(200);
     };
     schedule("q", 600_000).await;
-    let mut deletion = broker.db.pool.begin().await.unwrap();
-    sqlx::query("LOCK queen.queues").execute(&mut *deletion).await.unwrap();
+    let lock = async || {
+        let mut session = broker.db.application().await;
+        for statement in ["BEGIN", "LOCK queen.queues"] {
+            sqlx::query(statement).execute(&mut session).await.unwrap();
+        }
+        session
+    };
+    let is_waiting = async |statement: &str| broker.db.lock_waits(statement).await > 0;
+    let mut deletion = lock().await;
     broker.db.execute("UPDATE queen.timers SET fire_at = now(), deliver_at = now()").await;
-    eventually(PATIENCE, async || broker.db.lock_waits("%u.called%").await == 1).await;
-    sqlx::query("DELETE FROM queen.timers").execute(&mut *deletion).await.unwrap();
-    deletion.commit().await.unwrap();
+    // The search for due timers needs the table too. Handing the lock to a waiting session lets one statement pass.
+    loop {
+        eventually(PATIENCE, async || is_waiting("WITH due AS %octet_length%").await || is_waiting("%u.called%").await)
+            .await;
+        if is_waiting("%u.called%").await {
+            break;
+        }
+        let release = async {
+            eventually(PATIENCE, async || is_waiting("LOCK queen.queues").await).await;
+            sqlx::query("COMMIT").execute(&mut deletion).await.unwrap();
+        };
+        let (next, ()) = tokio::join!(lock(), release);
+        deletion = next;
+    }
+    for statement in ["DELETE FROM queen.timers", "COMMIT"] {
+        sqlx::query(statement).execute(&mut deletion).await.unwrap();
+    }
     schedule("later", 0).await;
     eventually(PATIENCE, async || broker.db.last_offset("later", "Default").await == Some(0)).await;
     assert_eq!(broker.db.queue_names().await, ["later"]);

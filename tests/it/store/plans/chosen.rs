@@ -40,7 +40,7 @@ const HOT: &[(&str, &str)] = &[
     ("what is overdue", "AS timers_seconds"),
     ("locking timers", "LEFT JOIN locked l ON true"),
     ("writing timers", "INSERT INTO queen.timers"),
-    ("due timers", "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"),
+    ("due timers", "ORDER BY fire_at LIMIT $1) SELECT t.nth"),
     ("taking timers", "SET message_id = f.next_id"),
     ("applying staged timers", "DISTINCT ON (tenant, queue, key) writer, id"),
     ("listing timers", "AND key > $3"),
