@@ -281,7 +281,8 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
         },
         conflation,
         wants_details: query.boolean("details")?.unwrap_or(false),
-        fallback_deliveries_max: deliveries_max(query, "fallbackMaxDeliveries")?.unwrap_or(0),
+        fallback_deliveries_max: deliveries_max("fallbackMaxDeliveries", query.integer("fallbackMaxDeliveries")?)?
+            .unwrap_or(0),
         low_priority_batch: low_priority_batch(query)?,
         worker: WorkerRules {
             prefers_lease_time: query.boolean("preferLeaseTime")?.unwrap_or(false),
@@ -290,7 +291,7 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
             age: worker_age(query)?,
             keeps_order: query.boolean("keepOrder")?.unwrap_or(false),
             retry_limit: retry_limit(query)?,
-            deliveries_max: deliveries_max(query, "deliveryLimit")?,
+            deliveries_max: deliveries_max("deliveryLimit", query.integer("deliveryLimit")?)?,
             reports_unfinished: query.boolean("reportUnfinished")?.unwrap_or(false),
             bytes_max: bytes_max(query)?,
         },
@@ -311,12 +312,12 @@ fn low_priority_batch(query: &Query) -> ApiResult<Option<i64>> {
     }
 }
 
-fn deliveries_max(query: &Query, name: &str) -> ApiResult<Option<u16>> {
+fn deliveries_max(name: &str, given: Option<i64>) -> ApiResult<Option<u16>> {
     let checked = |given: i64| {
         let limit = u16::try_from(given).ok().filter(|limit| i32::from(*limit) <= DELIVERIES_MAX);
         limit.ok_or_else(|| ApiError::BadRequest(format!("{name} must be from 0 to {DELIVERIES_MAX}, got {given}")))
     };
-    query.integer(name)?.map(checked).transpose()
+    given.map(checked).transpose()
 }
 
 fn retry_limit(query: &Query) -> ApiResult<Option<AskedLimit>> {
