@@ -1,5 +1,13 @@
 -- What a nack from SQL does to its message, on both kinds of queue.
 
+-- Computes the queue's delay before a retry. The exponent is limited so that the product cannot overflow; e^25 ms is above every maximum.
+CREATE OR REPLACE FUNCTION queen.retry_wait(delay_ms int, backoff float8, delay_max_ms int, failures_before int) RETURNS interval
+LANGUAGE sql VOLATILE
+RETURN make_interval(secs =>
+    least(delay_ms * exp(least(failures_before * ln(backoff), 25)), coalesce(nullif(delay_max_ms, 0), 2147483647))
+    * CASE WHEN backoff > 1 THEN 1 - 0.2 * random() ELSE 1 END / 1000);
+REVOKE ALL ON FUNCTION queen.retry_wait FROM PUBLIC;
+
 -- Decides whether a message that had failed `failures_before` times is retried, becomes a dead letter, or is dropped. `wait` is the
 -- seconds until the retry, or NULL if neither the nack nor the queue asks for any. The broker has the same rules in
 -- src/broker/ack/retries.rs and resolve/backoff.rs.
@@ -13,9 +21,7 @@ BEGIN
     is_retried := status = 'retry' OR status = 'failed' AND failures_before < q.retry_limit;
     is_filed := NOT is_retried AND (status = 'dlq' OR q.dead_letter_queue OR q.dlq_after_max_retries);
     wait := CASE WHEN NOT is_retried THEN NULL WHEN delay_ms IS NOT NULL THEN delay_ms / 1000.0 WHEN status = 'failed' AND q.retry_delay > 0 THEN
-        -- The exponent is limited so that the product cannot overflow; e^25 ms is above every maximum.
-        least(q.retry_delay * exp(least(failures_before * ln(q.retry_backoff), 25)), coalesce(nullif(q.retry_delay_max, 0), 2147483647))
-        * CASE WHEN q.retry_backoff > 1 THEN 1 - 0.2 * random() ELSE 1 END / 1000 END;
+        date_part('epoch', queen.retry_wait(q.retry_delay, q.retry_backoff, q.retry_delay_max, failures_before)) END;
 END $$;
 REVOKE ALL ON FUNCTION queen.decide_nack FROM PUBLIC;
 
