@@ -116,7 +116,7 @@ impl History<'_> {
     async fn compare(&mut self) -> &'static str {
         let mut checked = self.check().await;
         // A wait that is nearly over could end between the check and the claim, so let it end before both.
-        if matches!(checked, Checked::Waits(wait) if wait.ends_with_message && wait.duration < NEARLY_OVER) {
+        if matches!(checked, Checked::Waits(wait) if wait.duration < NEARLY_OVER) {
             self.pass(NEARLY_OVER.as_secs_f64()).await;
             checked = self.check().await;
         }
