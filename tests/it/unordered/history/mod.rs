@@ -63,7 +63,8 @@ impl<'a> Run<'a> {
             Op::Rewind { nth_last } => {
                 let Some((group, popped)) = self.pops.iter().rev().nth(*nth_last) else { return };
                 let Some(message) = popped.messages.last() else { return };
-                let Some(partition) = self.model.rewind(*group, &message.transaction_id) else { return };
+                let unreached = self.unreached_before(*group, message).await;
+                let Some(partition) = self.model.rewind(*group, &message.transaction_id, unreached) else { return };
                 let target = format!(
                     "/api/v1/consumer-groups/{}/queues/{}/partitions/p{partition}/seek",
                     GROUPS[*group], self.queue
@@ -349,6 +350,16 @@ impl<'a> Run<'a> {
         for client in self.deployment.clients() {
             client.post_json("/internal/api/notify", &json!({ "queue": self.queue })).await.expect(200);
         }
+    }
+
+    /// Counts the messages between the group's position and this message. The model has no offsets.
+    async fn unreached_before(&self, group: usize, message: &Message) -> usize {
+        let sql = "SELECT greatest(c.committed, c.handed_out, p.log_start - 1) FROM queen.queues q
+            JOIN queen.log_partitions p ON p.queue_id = q.id JOIN queen.consumer_groups g ON g.queue_id = q.id
+            JOIN queen.log_consumers c ON (c.partition_id, c.group_id) = (p.id, g.id) WHERE (q.name, p.name, g.name) = ($1, $2, $3)";
+        let query = sqlx::query_scalar(sql).bind(&self.queue).bind(&message.partition).bind(GROUPS[group]);
+        let reached: Option<i64> = query.fetch_optional(&self.deployment.db().pool).await.unwrap();
+        reached.zip(message.offset).map_or(0, |(reached, offset)| usize::try_from(offset - 1 - reached).unwrap_or(0))
     }
 
     /// The listed dead letters in the model's form and order, each with its id.

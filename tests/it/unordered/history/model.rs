@@ -231,13 +231,22 @@ impl Model {
     }
 
     /// Makes this message and the later ones of its partition new again. Returns the partition, unless the message is erased.
-    pub fn rewind(&mut self, group: usize, id: &str) -> Option<usize> {
+    /// The group has not reached the `unreached` messages before it either, so their dead letters and replays go too.
+    pub fn rewind(&mut self, group: usize, id: &str, unreached: usize) -> Option<usize> {
         let first = self.stored.get(id)?.clone();
         for (id, job) in &mut self.jobs[group] {
             if self.stored[id].partition == first.partition && self.stored[id].position >= first.position {
                 *job = Job::default();
             }
         }
+        let own = self.stored.values().filter(|message| message.partition == first.partition);
+        let mut earlier: Vec<usize> = own.map(|message| message.position).filter(|at| *at <= first.position).collect();
+        earlier.sort_unstable();
+        let from = earlier[earlier.len().saturating_sub(unreached + 1)];
+        let stored = &self.stored;
+        let comes_again = |id: &String, position: usize| stored[id].partition == first.partition && position >= from;
+        self.letters.retain(|(owner, id, _)| *owner != group || !comes_again(id, stored[id].position));
+        self.jobs[group].retain(|id, _| !stored[id].replays.is_some_and(|(_, original)| comes_again(id, original)));
         self.forget_erased();
         Some(first.partition)
     }
