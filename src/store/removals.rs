@@ -179,6 +179,7 @@ impl Store {
             "UPDATE queen.consumer_groups SET id = DEFAULT WHERE id = ANY($1)"
         };
         sqlx::query(sql).bind(&ids).execute(&mut *tx).timed("group delete").await?;
+        hide_replays(&mut tx, &queues, name).await?;
         let removals: Vec<i64> = sqlx::query_scalar(
             "INSERT INTO queen.removals (group_id, queue_id) SELECT * FROM unnest($1::int[], $2::int[]) RETURNING id",
         )
@@ -243,6 +244,18 @@ impl Store {
         tx.commit().timed("removing rows").await?;
         Ok(removed)
     }
+}
+
+/// Hides the replays of stored messages from a deleted group's name, so that a new group of that name receives each message
+/// once. This cannot wait for the background steps, because a running consumer creates the group again immediately.
+async fn hide_replays(tx: &mut Connection, queues: &[i32], group: &str) -> StoreResult<()> {
+    const ROWS_MAX: i64 = 100_000;
+    let mut hidden = ROWS_MAX;
+    while hidden == ROWS_MAX && !queues.is_empty() {
+        let query = sqlx::query_scalar("SELECT queen.supersede_by_deletion($1, $2, $3)");
+        hidden = query.bind(queues).bind(group).bind(ROWS_MAX).fetch_one(&mut *tx).timed("group delete").await?;
+    }
+    Ok(())
 }
 
 /// Deletes a queue that the transaction has locked, and schedules the background deletion of its partitions.

@@ -199,6 +199,9 @@ impl<'a> Run<'a> {
             Op::ReleaseHeld => self.release_held().await,
             Op::Seek { group, partition, to } => self.seek(*group, *partition, *to).await?,
             Op::DeleteGroup { group, keep_registration } => {
+                if self.has_group(*group).await {
+                    self.model.hide_replays(*group);
+                }
                 let target = format!(
                     "/api/v1/consumer-groups/{}/queues/{}?deleteMetadata={}",
                     GROUPS[*group], self.queue, !keep_registration

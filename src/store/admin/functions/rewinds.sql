@@ -1,4 +1,31 @@
--- What a rewind does besides moving cursors.
+-- Keeps a group that reads messages again, after a rewind or its deletion, from also receiving what stood in for them.
+
+-- Whether a group would receive both this replay and its original. The original can itself be a replay for another group.
+CREATE OR REPLACE FUNCTION queen.repeats_original(r queen.group_replays, reader_name text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN queen.hides(r.group_name, r.hidden_from, reader_name) IS NOT TRUE
+        AND (SELECT queen.hides(o.group_name, o.hidden_from, reader_name) FROM queen.group_replays o
+             WHERE o.partition_id = r.partition_id AND o.log_offset = r.first_offset) IS NOT TRUE;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.repeats_original TO PUBLIC;
+
+-- Hides up to `rows_max` replays in these queues from the name of a deleted group, if their originals are still stored. Returns their number.
+CREATE OR REPLACE FUNCTION queen.supersede_by_deletion(queue_ids int[], reader_name text, rows_max bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    hidden bigint;
+BEGIN
+    UPDATE queen.group_replays r SET hidden_from = r.hidden_from || reader_name, noted_at = now(), check_at = now()
+    FROM (
+        SELECT partition_id, log_offset FROM queen.group_replays listed_replay
+        WHERE CASE WHEN first_offset >= (SELECT CASE WHEN queue_id = ANY (queue_ids) THEN log_start END FROM queen.log_partitions
+                                         WHERE id BETWEEN partition_id AND partition_id ORDER BY id DESC LIMIT 1)
+              THEN queen.repeats_original(listed_replay, reader_name) END
+        ORDER BY partition_id, log_offset LIMIT rows_max) k
+    WHERE r.partition_id = ANY (ARRAY[k.partition_id]) AND r.log_offset = k.log_offset;
+    GET DIAGNOSTICS hidden = ROW_COUNT;
+    RETURN hidden;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.supersede_by_deletion TO PUBLIC;
 
 -- Removes what stood in for the messages that a group will receive again: it deletes the group's dead letters of these messages, and hides
 -- their replays from the group. Call it in the transaction that has moved the cursors, and again while it returns `letters_max` or more.
@@ -41,12 +68,9 @@ BEGIN
         letters := letters + deleted;
         EXIT WHEN letters >= letters_max;
 
-        -- The original can itself be a replay for another group, which this group will not receive.
         UPDATE queen.group_replays r SET hidden_from = r.hidden_from || reader_name, noted_at = now(), check_at = now()
         WHERE r.partition_id = part AND r.log_offset > greatest(reached, lease_end) AND r.first_offset > reached
-          AND queen.hides(r.group_name, r.hidden_from, reader_name) IS NOT TRUE
-          AND (SELECT queen.hides(o.group_name, o.hidden_from, reader_name) FROM queen.group_replays o
-               WHERE o.partition_id = part AND o.log_offset = r.first_offset) IS NOT TRUE;
+          AND queen.repeats_original(r, reader_name);
     END LOOP;
     RETURN letters;
 END $$;

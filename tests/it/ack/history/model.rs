@@ -143,6 +143,10 @@ struct Log {
     headers: Vec<Headers>,
     /// By offset: the group of a message that was replayed with `onlyFailedGroup`.
     only_for: BTreeMap<usize, usize>,
+    /// By offset: the original of a replay in its own partition.
+    originals: BTreeMap<usize, usize>,
+    /// The replays that a deletion has hidden, as (group, offset).
+    hidden: BTreeSet<(usize, usize)>,
     stored_from: usize,
     hashes_from: usize,
 }

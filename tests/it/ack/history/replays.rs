@@ -82,7 +82,7 @@ impl Run<'_> {
     }
 
     /// Whether the group exists on the queue. The model knows only cursors, and a group can exist without any.
-    async fn has_group(&self, group: usize) -> bool {
+    pub(super) async fn has_group(&self, group: usize) -> bool {
         let sql = "SELECT EXISTS (SELECT FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id
                     WHERE q.name = $1 AND g.name = $2)";
         sqlx::query_scalar(sql).bind(&self.queue).bind(GROUPS[group]).fetch_one(&self.db.pool).await.unwrap()

@@ -1,8 +1,8 @@
-//! A rewind supersedes the dead letters and replays of the messages that it passes.
+//! A rewind supersedes the dead letters and replays of the messages that it passes, and so does a deletion for replays.
 
 use serde_json::{Value, json};
 
-use super::{GROUP, seek_reply};
+use super::{GROUP, delete_group, seek_reply};
 use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
 
 const EVENTS: [&str; 4] = ["created", "paid", "shipped", "delivered"];
@@ -101,4 +101,24 @@ async fn a_rewind_hides_the_replays_of_the_messages_that_it_passes_from_its_grou
         .await;
         assert_eq!(read(&broker, queue, "fresh").await.len(), if only_failed { 4 } else { 6 }, "{queue}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_that_is_deleted_and_created_again_receives_each_message_once() {
+    let broker = TestBroker::start().await;
+    for (queue, only_failed) in [("own", true), ("all", false), ("expired", true)] {
+        fail_two(&broker, queue, &[GROUP]).await;
+        for id in letters(&broker, queue, GROUP).await {
+            let body = json!({ "onlyFailedGroup": only_failed });
+            broker.post_json(&format!("/api/v1/dlq/{id}/replay"), &body).await.expect(200);
+        }
+        assert_eq!(read(&broker, queue, GROUP).await, ["paid", "shipped"], "{queue}");
+    }
+    let expire = "UPDATE queen.log_partitions SET log_start = 4 WHERE queue_id = (SELECT id FROM queen.queues WHERE name = 'expired')";
+    broker.db.execute(expire).await;
+    delete_group(&broker, GROUP, None, "").await;
+    for queue in ["own", "all"] {
+        assert_eq!(read(&broker, queue, GROUP).await, EVENTS, "{queue}");
+    }
+    assert_eq!(read(&broker, "expired", GROUP).await, ["paid", "shipped"]);
 }

@@ -10,9 +10,9 @@ const ORIGINAL_ID: &str = "queen-original-transaction-id";
 const ONLY_GROUP: &str = "queen-only-group";
 
 impl Log {
-    /// Whether the message at this offset was replayed for a different group.
+    /// Whether the message at this offset was replayed for a different group, or is hidden from this one.
     pub(super) fn excludes(&self, group: usize, offset: usize) -> bool {
-        self.only_for.get(&offset).is_some_and(|only| *only != group)
+        self.only_for.get(&offset).is_some_and(|only| *only != group) || self.hidden.contains(&(group, offset))
     }
 }
 
@@ -31,7 +31,7 @@ impl Lane {
 impl Model {
     /// Removes a dead letter of a (partition, group), and appends its message to the partition `to` under a new id.
     pub fn replay(&mut self, of: (usize, usize), nth: usize, to: usize, new_id: String, is_for_one: bool) {
-        let Letter { id, headers, .. } = self.letters.get_mut(&of).unwrap().remove(nth);
+        let Letter { offset: failed, id, headers, .. } = self.letters.get_mut(&of).unwrap().remove(nth);
         self.letters.retain(|_, letters| !letters.is_empty());
         let mut headers = headers.and_then(|headers| headers.as_object().cloned()).unwrap_or_default();
         if headers.keys().any(|name| !name.starts_with("queen-")) {
@@ -47,13 +47,29 @@ impl Model {
             let offset = self.count(to);
             self.logs[to].only_for.insert(offset, of.1);
         }
+        if to == of.0 {
+            let (offset, log) = (self.count(to), &mut self.logs[to]);
+            log.originals.insert(offset, log.originals.get(&failed).copied().unwrap_or(failed));
+        }
         self.seen.note(if is_for_one { Event::ReplayedForOne } else { Event::ReplayedForAll });
         self.push_with(to, new_id, Some(headers.into()));
     }
 
     /// Whether the partition has ever stored a message that this group must skip.
     pub fn has_skips(&self, partition: usize, group: usize) -> bool {
-        self.logs[partition].only_for.values().any(|only| *only != group)
+        let log = &self.logs[partition];
+        log.only_for.values().any(|only| *only != group) || log.hidden.iter().any(|(of, _)| *of == group)
+    }
+
+    /// Hides the replays from a deleted group that it would receive together with their originals.
+    pub fn hide_replays(&mut self, group: usize) {
+        for log in &mut self.logs {
+            let mut repeated = log.originals.clone();
+            repeated.retain(|copy, first| {
+                *first >= log.stored_from && !log.excludes(group, *copy) && !log.excludes(group, *first)
+            });
+            log.hidden.extend(repeated.into_keys().map(|copy| (group, copy)));
+        }
     }
 
     /// Whether a broker may create this cursor, or move it past a message for another group, without any request.
