@@ -54,14 +54,10 @@ def poison_message(queue):
     queue.configure(leaseTime=1)
     queue.push(3)
     for _ in range(5):
-        poison = queue.pop()[0]["transactionId"]
+        queue.pop()
     queue.age(400)
     yield
-    while (messages := queue.pop(leaseSeconds=3))[0]["transactionId"] == poison:
-        pass
-    queue.ack(messages)
-    queue.drain()
-    queue.regent("dlq", "delete", "--queue", queue.name, "--yes").check_returncode()
+    queue.ack(queue.pop(batch=100, leaseSeconds=600))
 
 
 def failing_job(queue):

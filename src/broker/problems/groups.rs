@@ -239,8 +239,17 @@ impl GroupTotals {
             if self.is_sqs {
                 return problem.explained(found, "Fix the consumer, raise VisibilityTimeout, or set a RedrivePolicy.");
             }
-            let remedy = "Fix the consumer, or raise its lease: leaseSeconds in Regent's workers, and otherwise the queue's \
-                          leaseTime. To dead-letter messages whose leases keep expiring, run:";
+            let fix = "Fix the consumer, or raise its lease: leaseSeconds in Regent's workers, and otherwise the queue's \
+                       leaseTime.";
+            if self.is_ordered {
+                // No command is offered, because it would give up the order of every partition.
+                let remedy = format!(
+                    "{fix} Regent's workers pause a named partition after five crashes, until you retry the job. A dead \
+                     letter, or setting maxDeliveries, lets the later messages run without this one."
+                );
+                return problem.explained(found, remedy);
+            }
+            let remedy = format!("{fix} To dead-letter messages whose leases keep expiring, run:");
             problem.explained(found, remedy).with_queue_command("--set maxDeliveries=5")
         })
     }

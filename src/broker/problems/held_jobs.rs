@@ -35,8 +35,8 @@ fn describe(subject: Problem, job: &HeldJob) -> Problem {
         others => format!(" Jobs are also held in at least {}.", counted(others, "other partition")),
     };
     let found = format!("The job at offset {} of partition {} {what}.{others}", job.offset, job.partition);
-    let remedy = "To go on without the job, run this command with --dead-letter instead of --retry. Otherwise fix the \
-                  cause, and retry now:";
+    let remedy = "Fix the cause, and retry the job now with this command. With --dead-letter instead of --retry, the later \
+                  jobs of the partition run without it:";
     let options = format!("--retry --partition={} --offset={}", shell_word(&job.partition), job.offset);
     let problem = subject.explained(found, remedy).sized(job.partitions, "held").with_group_command(&options);
     Problem { is_critical: true, ..problem }

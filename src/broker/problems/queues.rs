@@ -58,8 +58,10 @@ fn diagnose(symptom: &Symptom) -> Option<Problem> {
             let found = format!("The queue got {bound}{} within an hour.", counted(amount, "dead letter"));
             let problem = of_queue("has new dead letters");
             let tenant = problem.tenant_option();
-            let remedy =
-                format!("Fix the cause, and then replay or delete them, in the console or with regent dlq{tenant}.");
+            let remedy = format!(
+                "Fix the cause, and then replay or delete them, in the console or with regent dlq{tenant}. \
+                         A replay runs after the later messages of its partition."
+            );
             Problem { is_critical, ..problem.explained(found, remedy).sized(amount, unit) }
         }
         Kind::ExpiredUnread => {

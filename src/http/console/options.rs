@@ -80,7 +80,7 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
         setting("retryDelayMax", "Maximum retry delay", milliseconds("unlimited"), |o| o.retry_delay_max.into(),
             "Backoff does not increase the retry delay beyond this time."),
         setting("maxDeliveries", "Maximum deliveries", Kind::Count(NOT_SET), |o| o.max_deliveries.into(),
-            "How many times a message's lease can expire without an ack, because the consumer crashed or was slower than the lease time, before the message becomes a dead letter. If it is not set, Regent's workers use their own maxDeliveries, and other consumers have no limit."),
+            "How many times a message's lease can expire without an ack, because the consumer crashed or was slower than the lease time, before the message becomes a dead letter. Later messages then run without it. If it is not set, Regent's workers allow five, after which they pause a named partition of an ordered queue instead. Other consumers have no limit."),
     ]),
     ("Retention", &[
         setting("retentionEnabled", "Retention", Kind::Switch, |o| o.retention_enabled.into(),

@@ -290,6 +290,7 @@ pub async fn partition_table(
                 @if queue.options.max_deliveries == 0 {
                     "Only if the message crashes its consumer, set " code { "maxDeliveries" }
                     " to make it a dead letter. That option would also make dead letters of slow jobs that succeed. "
+                    @if queue.options.ordered { "The later messages of their partition then run without them. " }
                 }
             }
             @if !is_loaded { span data-soon { "Loading partitions…" } }
