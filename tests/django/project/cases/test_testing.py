@@ -41,6 +41,9 @@ class WithBroker(BrokerTestCase):
         self.assertEqual(len(seen), 1)
         with transaction.atomic():
             regent.queue("staged").push(2, connection=connection)
+            regent.queue("secret").push(1, connection=connection)
+        regent.queue("secret").work(seen.append, until_empty=True)
+        regent.queue("secret").declare(encryption_enabled=True)
 
     def test_a_test_sees_nothing_of_another(self) -> None:
         self.leave_things_behind()

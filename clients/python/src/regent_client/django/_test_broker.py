@@ -80,6 +80,9 @@ def empty(connection: BaseDatabaseWrapper, url: str) -> None:
     with Regent(url, token="") as regent:
         for queue in regent.request("GET", "/api/v1/resources/queues")["queues"]:
             regent.request("DELETE", f"/api/v1/resources/queues?{urlencode({'name': queue['name']})}")
+    # A queue that one test has encrypted would otherwise be created encrypted in the next.
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM queen.deleted_queues")
 
 
 def _binary() -> str:
