@@ -61,12 +61,11 @@ def poison_message(queue):
 
 
 def failing_job(queue):
-    queue.push(2)
+    queue.call("POST", "/api/v1/push", {"items": [{"queue": queue.name, "partition": "p", "payload": 1}] * 2})
     for _ in range(4):
         item = {key: value for key, value in queue.pop()[0].items() if key in ("transactionId", "partitionId", "leaseId")}
         queue.call("POST", "/api/v1/ack", item | {"status": "failed", "keepOrder": True, "consumerGroup": "g"})
     yield
-    queue.regent("group", "g", "--queue", queue.name, "--retry", "--all", "--yes").check_returncode()
     queue.drain()
 
 
