@@ -12,7 +12,7 @@ export interface GroupStatus {
   failures: number | null;
   lastError: string | null;
   nextAttemptAt: Date | null;
-  /** Why the job is not delivered, such as `pause` or `partition_limit`. */
+  /** Why the job is not delivered, such as `paused` or `partition_limit`. */
   waitsFor: string | null;
 }
 

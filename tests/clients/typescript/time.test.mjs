@@ -25,10 +25,12 @@ describe("time", { concurrency: true }, () => {
     await assert.rejects(s.work(never, { timeoutSeconds: 0.01, concurrency: 4 }), /11 abandoned handlers/);
   });
 
-  onBothKinds("a job that blocks past its lease becomes a dead letter", async (s) => {
+  onBothKinds("a job that blocks past its lease pauses its ordered partition, or becomes a dead letter", async (s) => {
     await s.push("a");
     s.spawn(`await queue.work(() => ${block(1500)}, { group: "g", leaseSeconds: 1 })`);
-    await s.settle({ a: /maxDeliveries.* 5 / });
+    if (!s.ordered) return s.settle({ a: /maxDeliveries.* 5 / });
+    await s.until(async () => (await s.queue.status("a", { partition: "a" })).groups[0]?.waitsFor === "paused");
+    assert.equal((await s.depth()).pending, 1);
   });
 
   onBothKinds("short blocking jobs that together outlast their lease run once", async (s) => {

@@ -12,6 +12,9 @@ clock.now = () => now() + hours * HOUR_MS;
 async function stretchWaits(s, count = Infinity) {
   // A worker that stops gives a pop from the future time to return.
   s.t.after(() => (hours += 100));
+  // Without a start, the worker would report a negative age.
+  const options = s.options.bind(s);
+  s.options = (more) => options({ start: "all", ...more });
   await s.proxy(({ route }) => void (route === "ack" && count-- > 0 && hours--));
 }
 
