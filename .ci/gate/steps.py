@@ -67,7 +67,7 @@ STEPS = [
                     f"tests/clients/run --binary {BROKER}", "git", "openssl", *GO_DRIVERS, load=100)),
     suite("django", "The Python client in Django. It needs Python 3.12 or newer, or micromamba", f"tests/django/run --binary {BROKER}",
           "git", PSQL, load=50),
-    suite("conformance", "The published Rust client's own suites", "tests/conformance/run", "openssl", load=75),
+    suite("conformance", "The published Rust client's own suites", "tests/conformance/run", "openssl", load=100),
     suite("workers", "Published clients with slow, failing and crashing jobs", f"tests/workers/run --binary {BROKER}", load=25),
     suite("problems", "Each kind of problem in every report", f"tests/problems/run --binary {BROKER}", "prometheus", PSQL, load=25),
     suite("console", "The web console in a browser", "tests/console/run guarded", CHROMIUM, load=25),
