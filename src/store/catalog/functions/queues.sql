@@ -25,7 +25,7 @@ CREATE TRIGGER record_deletion AFTER DELETE ON queen.queues FOR EACH ROW EXECUTE
 -- Whether the queue with this name was encrypted at its latest deletion. A queue that is created under that name then starts encrypted,
 -- because a running producer does not declare its queue again.
 CREATE OR REPLACE FUNCTION queen.was_encrypted(owner uuid, queue text) RETURNS boolean
-LANGUAGE plpgsql STABLE AS $$
+LANGUAGE plpgsql STABLE SET enable_indexscan = on SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
     RETURN EXISTS (SELECT FROM queen.deleted_queues d WHERE d.tenant = owner AND d.name = queue COLLATE "C" AND d.was_encrypted);
 END $$;
