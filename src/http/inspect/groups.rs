@@ -10,7 +10,6 @@ use uuid::Uuid;
 use super::problems::ListedProblem;
 use crate::broker::inspect::groups::{CursorLag, CursorList, GroupTotals, PartitionStates};
 use crate::broker::problems::{Problem, ProblemFilter};
-use crate::http::authentication::payloads::SeesPayloads;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
