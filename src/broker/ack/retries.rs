@@ -49,7 +49,7 @@ impl AskedLimit {
 pub struct RetryPolicy {
     /// How many times a failed message is redelivered before the broker gives up on it.
     pub retry_limit: i32,
-    /// Whether `keepOrder` lifts that limit: nobody has set it, the queue is ordered, and the partition is not the default one.
+    /// Whether `keepOrder` lifts that limit: it was not set, the queue is ordered, and the partition is not the default one.
     pub may_hold: bool,
     /// Whether a message that exceeds the retry limit is stored as a dead letter instead of being dropped.
     pub dead_letters: bool,

@@ -131,7 +131,7 @@ impl PopRequest {
         self.worker.deliveries_max.or(fallback).map(i32::from)
     }
 
-    /// Whether a job that keeps losing its lease pauses its named partition, because nobody has set a limit on deliveries.
+    /// Whether a job that keeps losing its lease pauses its named partition, because no limit on deliveries was set.
     pub(super) fn pauses_after_crashes(&self, options: &QueueOptions) -> bool {
         self.worker.keeps_order && self.worker.deliveries_max.is_none() && options.max_deliveries == 0
     }

@@ -457,7 +457,7 @@ impl Deliverer {
         Ok(())
     }
 
-    /// Offers the released partitions for which the response had no room to the next pop. At the end of the list, a partition
+    /// Offers the released partitions that did not fit the response to the next pop. At the end of the list, a partition
     /// with large messages could lose its turn again and again.
     fn restore_turns(&self, delivered: &[Delivered]) {
         let partitions = delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition);
