@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::broker::Broker;
 use crate::broker::concurrency::memory::Memory;
-use crate::broker::problems::database_unavailable;
+use crate::broker::reports::problems::database_unavailable;
 use crate::broker::spool::Spool;
 use crate::config::{Config, PostgresConfig};
 use crate::http::authentication::Guard;

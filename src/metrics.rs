@@ -2,11 +2,11 @@
 //!
 //! All label values are declared too (`metrics/labels.rs`), so every series exists from startup with the value zero.
 //! The exceptions are those of queues, groups and SQL statements, on whose first increment no alert may depend.
-//! Each module updates its own counters, and gauges are read when Prometheus scrapes the broker (`broker/gauges.rs`).
+//! Each module updates its own counters, and gauges are read when Prometheus scrapes the broker (`broker/reports/gauges.rs`).
 //! `tests/dashboards.rs` checks that the code, documentation, dashboards and alerts all refer to the same metrics.
 //!
 //! To bound the number of series, only the gauge of a few held jobs names partitions. Only configured queues and the busiest
-//! few get queue and group labels (`broker/statistics/watched_queues.rs`). A metric that Queen MQ also has keeps its `queen_` name. All
+//! few get queue and group labels (`broker/activity/watched_queues.rs`). A metric that Queen MQ also has keeps its `queen_` name. All
 //! others start with `regent_`.
 
 mod labels;

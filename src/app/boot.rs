@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::{Pools, StartError, migrated};
 use crate::broker::Broker;
 use crate::broker::concurrency::memory::Memory;
-use crate::broker::problems::{Problem, database_unavailable, older_brokers};
+use crate::broker::reports::problems::{Problem, database_unavailable, older_brokers};
 use crate::broker::spool::Spool;
 use crate::config::Config;
 use crate::shutdown::Shutdown;

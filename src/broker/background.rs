@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Broker;
+use crate::broker::ack::history;
+use crate::broker::activity::consumers::REPORT_INTERVAL;
 use crate::broker::clock::ClockWatch;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::inspect::history;
 use crate::broker::ready::SCAN_REVIEW_INTERVAL;
-use crate::broker::statistics::consumers::REPORT_INTERVAL;
 use crate::broker::{sqs, staged};
 use crate::pinning;
 use crate::store::database::silence;

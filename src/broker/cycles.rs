@@ -3,9 +3,9 @@
 use metrics::counter;
 
 use crate::broker::ack::Acked;
+use crate::broker::ack::history::MessageHistory;
 use crate::broker::admission::Admission;
 use crate::broker::error::BrokerResult;
-use crate::broker::inspect::history::MessageHistory;
 use crate::broker::limits::Limits;
 use crate::broker::push::Producer;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal};

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use chrono::Utc;
 use uuid::Uuid;
 
+use crate::broker::activity::counters::Activity;
 use crate::broker::admin::audit::{AuditEntry, AuditTrail, Trail};
 use crate::broker::admin::groups::GroupAdmin;
 use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::error::BrokerResult;
 use crate::broker::notify::peers::Peers;
 use crate::broker::ready::ReadyIndex;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
 use crate::store::space::expiry::IdleGroup;

@@ -15,7 +15,7 @@ use super::output::{CliResult, Failure, Out, Table, bar, count, note};
 use super::validate;
 use super::values::{instant, timestamp};
 use crate::broker::dead_letters::causes::SAMPLE;
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 use crate::ids::QUEUE_MODE_GROUP;
 
 /// How often the command polls the progress of a background replay or deletion of dead letters.

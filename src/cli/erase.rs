@@ -10,7 +10,7 @@ use super::client::{Broker, escaped};
 use super::confirm::{Confirm, DryRun, ask_again_if_more};
 use super::names::{self, queue_path};
 use super::output::{CliResult, Failure, Out, count, shell_word};
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 use crate::ids::DEFAULT_PARTITION;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);

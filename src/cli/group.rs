@@ -15,7 +15,7 @@ use super::names::{self, items};
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
 use super::queue::reject_verb;
 use super::values::milliseconds;
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 
 /// The maximum number of partitions shown in the table. `--json` output is not cut to this limit.
 const PARTITIONS_SHOWN: usize = 20;

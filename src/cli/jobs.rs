@@ -11,7 +11,7 @@ use super::confirm::{Confirm, DryRun, ask_again_if_more};
 use super::keys::text_of;
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note, shell_word};
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 use crate::ids::DEFAULT_PARTITION;
 
 /// The rows of one table. `--json` prints a whole page of the API.

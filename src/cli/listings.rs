@@ -10,7 +10,7 @@ use super::keys::text_of;
 use super::names;
 use super::output::{CliResult, Failure, Out, Table, count, counted, duration, note};
 use super::values::seconds;
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 use crate::input::case::folded;
 use crate::input::duration::DurationError;
 

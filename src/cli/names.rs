@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::client::{Broker, escaped, query};
 use super::output::{CliResult, Failure, shell_word};
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 use crate::input::suggest;
 
 /// The number of queues to list per request.

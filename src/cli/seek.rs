@@ -9,7 +9,7 @@ use super::confirm::{Confirm, DryRun, ask};
 use super::names;
 use super::output::{CliResult, Failure, Out, count, counted, note, shell_word};
 use super::values::{Position, instant, timestamp};
-use crate::broker::problems::group_argument;
+use crate::broker::reports::problems::group_argument;
 use crate::input::unquoted;
 
 /// A number in `--to` can be an offset or a Unix time. It counts as a time only from this year on, because users type

@@ -13,8 +13,8 @@ use super::client::{Broker, query, with_raw};
 use super::names;
 use super::output::{CliResult, Failure, Out, json_line, message_line, note};
 use super::values::{Position, instant, timestamp};
-use crate::broker::inspect::messages::PAGE_MAX;
-use crate::broker::inspect::push_order::{self, Stored};
+use crate::broker::reports::inspect::messages::PAGE_MAX;
+use crate::broker::reports::inspect::push_order::{self, Stored};
 
 /// The partitions of one push are assumed to be committed within this time of each other.
 const PUSH_SPREAD: TimeDelta = TimeDelta::seconds(1);

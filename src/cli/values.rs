@@ -7,7 +7,7 @@ use clap::builder::{NonEmptyStringValueParser, StringValueParser, TypedValuePars
 use uuid::Uuid;
 
 use super::output::{CliResult, Failure};
-use crate::broker::problems::DEFAULT_GROUP_LABEL;
+use crate::broker::reports::problems::DEFAULT_GROUP_LABEL;
 use crate::ids::{QUEUE_MODE_GROUP, TenantId};
 use crate::input::duration::{self, DurationError, Unit};
 pub use crate::input::position::Position;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::error::{ApiError, ApiResult};
 use super::json::{timestamp, whole};
 use super::state::AppState;
-use crate::broker::ack_requests::Extended;
+use crate::broker::ack::requests::Extended;
 use crate::broker::limits::Charge;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;

@@ -136,7 +136,7 @@ pub const RETENTION_RULES: &[&str] = &["completed_retention", "retention", "max_
 pub const PASS_RESULTS: &[&str] = &["done", "failed"];
 /// Whether CPU time was spent in user mode or in the kernel.
 pub const CPU_MODES: &[&str] = &["user", "system"];
-/// The variants of `broker::problems::Kind`, in their order.
+/// The variants of `broker::reports::problems::Kind`, in their order.
 pub const PROBLEM_KINDS: &[&str] = &[
     "group_lagging",
     "group_paused",

@@ -9,7 +9,7 @@ use regex::Regex;
 use super::{Source, sources};
 
 /// The modules of a layer. Each may import only those before it.
-const ORDERS: [(&str, &str); 4] = [
+const ORDERS: [(&str, &str); 5] = [
     (
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
@@ -17,9 +17,10 @@ const ORDERS: [(&str, &str); 4] = [
     ),
     (
         "src/broker",
-        "error concurrency messages catalog limits ready statistics ack autopilot unordered notify spool push staged pop kv timers streams
-         transaction retention clock transfer dead_letters admin inspect jobs problems console ack_requests admission cycles erasure expiry gauges sqs start background",
+        "error concurrency messages catalog limits ready activity ack autopilot notify spool push staged pop kv timers streams
+         transaction retention clock transfer dead_letters admin reports job_actions admission cycles erasure expiry sqs start background",
     ),
+    ("src/broker/reports", "statistics inspect jobs problems console gauges"),
     (
         "src/broker/pop",
         "request delivery response meter limits shared_rows follow_ups claim deliver by_label poll",

@@ -1,6 +1,7 @@
 //! The ack pipeline: moves the cursors of consumer groups, and responds after COMMIT.
 //!
-//! The items of a request are grouped by partition and lease ([`plan`]). Each group then takes one of two paths:
+//! A request enters at [`requests`], which passes the acks of unordered queues to [`unordered`], and reports the results to
+//! [`pacing`] and [`history`]. Its items are grouped by partition and lease ([`plan`]). Each group then takes one of two paths:
 //!
 //! - **Fast path.** Most acks complete exactly the batch that a pop delivered. The broker recognizes them from its
 //!   lease registry ([`registry`]), and advances the cursor without reading it. Concurrent acks share one commit
@@ -16,17 +17,21 @@ mod automatic;
 pub mod coverage;
 mod fast;
 pub mod fusion;
+pub mod history;
 pub mod item;
 pub mod last_errors;
 pub mod meter;
+pub mod pacing;
 pub mod plan;
 pub mod registry;
+pub mod requests;
 pub mod resolve;
 pub mod retries;
 pub mod statements;
 pub mod status;
 mod tally;
 pub mod undelivered;
+pub mod unordered;
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,11 +42,11 @@ use futures_util::{FutureExt, StreamExt, future, stream};
 use smallvec::SmallVec;
 use tokio::sync::{Mutex, Semaphore};
 
+use crate::broker::activity::consumers::ConsumerWatch;
+use crate::broker::activity::counters::Activity;
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::{Held, Memory};
-use crate::broker::statistics::consumers::ConsumerWatch;
-use crate::broker::statistics::counters::Activity;
 use crate::config::{Config, FusionConfig};
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use crate::spans;

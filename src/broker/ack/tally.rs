@@ -6,9 +6,9 @@ use super::item::{AckError, Acked};
 use super::plan::{Call, ItemGroup};
 use super::resolve::Settled;
 use super::status::AckStatus;
-use crate::broker::statistics::consumers::ConsumerWatch;
-use crate::broker::statistics::counters::Activity;
-use crate::broker::statistics::totals::Count;
+use crate::broker::activity::consumers::ConsumerWatch;
+use crate::broker::activity::counters::Activity;
+use crate::broker::activity::totals::Count;
 use crate::ids::GroupId;
 
 #[derive(Default)]

@@ -4,10 +4,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use crate::broker::activity::consumers::REPORT_INTERVAL;
+use crate::broker::activity::recent_pops::{PopKey, RECENT};
 use crate::broker::error::BrokerResult;
 use crate::broker::notify::group_caches::GroupCaches;
-use crate::broker::statistics::consumers::REPORT_INTERVAL;
-use crate::broker::statistics::recent_pops::{PopKey, RECENT};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::admin::group_use::{GroupOnQueue, RecentDelivery};

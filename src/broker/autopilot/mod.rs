@@ -1,21 +1,17 @@
 //! Chooses the sizes of pops with `autopilot=true`.
 //!
-//! - The batch size follows the group's acks. `batch_size.rs` has the rule, and `batches.rs` tracks the batches. Acks that
-//!   reach another broker are reported by `relay.rs`.
+//! - The batch size follows the group's acks (`ack/pacing`).
 //! - The number of partitions follows the group's backlog (`width.rs`).
 
-mod batch_size;
-pub mod batches;
-pub mod relay;
 mod width;
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::broker::ack::pacing::BatchTracker;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::config::{AutopilotConfig, PopAutopilot};
-use batches::BatchTracker;
 use width::Widths;
 
 /// The slots of a limit on concurrency are divided among at least this many pops.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use uuid::Uuid;
 
+use crate::broker::activity::counters::Activity;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -20,7 +21,6 @@ use crate::broker::pop::Skipping;
 use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::staged::letters::StagedLetters;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{IdSpace, Offset, PartitionId, QueueId, QueueName, TenantId, escaped_len};
 use crate::store::Store;
 use crate::store::database::row_meter;

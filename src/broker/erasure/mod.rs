@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use self::message::Removal;
+use crate::broker::activity::counters::Activity;
 use crate::broker::admin::audit::{AuditEntry, AuditTrail, Trail};
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::catalog::queues::QueueDirectory;
@@ -27,7 +28,6 @@ use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
 use crate::broker::pop::Skipping;
 use crate::broker::spool::Spool;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId, QueueName, TenantId};
 use crate::store::erasure::{Adopted, Progress};
 pub use crate::store::erasure::{Counts, Extent};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::message::{Details, GROUPS_PER_MESSAGE, Notification, Outbox, PARTITIONS_PER_MESSAGE, Urgency};
 use crate::broker::ack::ReleaseListener;
+use crate::broker::activity::counters::Activity;
 use crate::broker::messages::appended::{Appended, AppendedPartitions};
 use crate::broker::ready::Assignment;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::{Change, Release};
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId};
 
 /// After a commit, wakes this broker's waiting pops, updates its statistics and notifies the other brokers. Cheap to

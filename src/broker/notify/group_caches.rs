@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::autopilot::batches::BatchTracker;
+use crate::broker::ack::pacing::BatchTracker;
+use crate::broker::activity::counters::Activity;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::Release;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId};
 
 /// All components that hold in-memory state about consumer groups. Cheap to clone.

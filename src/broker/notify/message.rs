@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-use crate::broker::autopilot::relay::AckReport;
+use crate::broker::ack::pacing::relay::AckReport;
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::messages::appended::Appended;
 use crate::broker::ready::Assignment;

@@ -5,7 +5,7 @@
 //!    chooses the queues.
 //! 2. `claim/` ([`Leaser`]) takes candidates from the ready index, within `limits.rs`. `claim/fusion.rs` leases them with
 //!    the statements in `store/cursors/claims`, and `claim/guarded.rs` decides when it tries the cheap one first. On an
-//!    unordered queue, `broker/unordered` does both.
+//!    unordered queue, `claim/takes.rs` does both.
 //! 3. `deliver/` ([`Deliverer`]) reads the messages, gives back those that it cannot deliver, and registers the lease.
 //!    An `autoAck` pop acknowledges the lease instead.
 //! 4. If there are no messages, a long poll waits without a database connection (`poll/call.rs`), and then starts
@@ -40,7 +40,7 @@ mod shared_rows;
 pub use crate::broker::autopilot::Delegated;
 pub use crate::store::catalog::labels::Labels;
 pub use by_label::Discovery;
-pub use claim::{ClaimFusion, Leaser, Receiver};
+pub use claim::{ClaimFusion, Leaser, Receiver, Take, Takes, Took};
 pub use deliver::{Deliverer, SetbackReads, Skipping};
 pub use follow_ups::FollowUpChecks;
 pub use limits::Allowances;

@@ -7,9 +7,9 @@ use metrics::{Counter, counter};
 use smallvec::SmallVec;
 
 use super::{PushItem, PushResult, PushStatus};
+use crate::broker::activity::counters::Activity;
+use crate::broker::activity::totals::Count;
 use crate::broker::catalog::queues::QueueDirectory;
-use crate::broker::statistics::counters::Activity;
-use crate::broker::statistics::totals::Count;
 use crate::ids::{QueueName, TenantId};
 use crate::metrics as names;
 

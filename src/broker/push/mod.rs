@@ -28,6 +28,7 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use crate::broker::activity::counters::Activity;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Held;
@@ -36,7 +37,6 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::packed::{Packed, StagedOrder};
 use crate::broker::messages::segment::Frame;
 use crate::broker::spool::Spool;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{Offset, QueueName, TenantId, message_ids};
 use crate::pinning;
 use crate::store::messages::partitions::PartitionKey;

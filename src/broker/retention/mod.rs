@@ -24,10 +24,10 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::broker::activity::counters::Activity;
 use crate::broker::catalog::removal;
 use crate::broker::error::BrokerResult;
 use crate::broker::notify::announcer::Announcer;
-use crate::broker::statistics::counters::Activity;
 use crate::config::{Config, RetentionConfig};
 use crate::ids::QueueId;
 use crate::metrics as names;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use super::receipts::{Forwarding, Leased, Receipts};
+use crate::broker::activity::counters::Activity;
 use crate::broker::catalog::groups::Subscription;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -13,8 +14,7 @@ use crate::broker::limits::Limits;
 use crate::broker::messages::reads::Segments;
 use crate::broker::pop::delivery::{self, ClaimedSpan, Delivered};
 use crate::broker::pop::{Delegated, Deliverer, PopRequest, ReceiveRules, Receiver, Scope, Sizes};
-use crate::broker::statistics::counters::Activity;
-use crate::broker::unordered::takes::{Take, Takes, Took};
+use crate::broker::pop::{Take, Takes, Took};
 use crate::ids::{Offset, QUEUE_MODE_GROUP, QueueName};
 use crate::store::unordered::leases::Unacked;
 use crate::store::unordered::takes::Receiving;

@@ -10,11 +10,11 @@ use uuid::Uuid;
 
 use crate::broker::ack::outcome::{LetterSpace, letter_of};
 use crate::broker::ack::statements::LETTER_COPIES;
+use crate::broker::activity::counters::Activity;
+use crate::broker::activity::totals::Count;
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
-use crate::broker::statistics::counters::Activity;
-use crate::broker::statistics::totals::Count;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::cursors::acks::letters::FiledLetter;

@@ -24,7 +24,8 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::autopilot::batches::BatchTracker;
+use crate::broker::ack::pacing::BatchTracker;
+use crate::broker::activity::counters::Activity;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
 use crate::broker::limits::Limits;
@@ -34,7 +35,6 @@ use crate::broker::push::destinations::Destinations;
 use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::QueueName;
 use crate::store::Store;
 use crate::store::old_versions::FullScans;

@@ -2,11 +2,11 @@
 
 use super::bundle::{Bundle, DeliveryAcks, Refusal};
 use crate::broker::ack::status::AckStatus;
+use crate::broker::ack::unordered::Unordered;
+use crate::broker::ack::unordered::named::NamedAck;
+use crate::broker::ack::unordered::plan::Fate;
 use crate::broker::ack::{AckTarget, PresentedLease};
 use crate::broker::error::BrokerResult;
-use crate::broker::unordered::Unordered;
-use crate::broker::unordered::named::NamedAck;
-use crate::broker::unordered::plan::Fate;
 
 /// Plans the acks that belong to an unordered lease among `named`. Also returns why they cannot succeed, if so.
 pub(super) async fn plan(

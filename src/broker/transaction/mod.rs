@@ -30,6 +30,7 @@ use uuid::Uuid;
 
 use crate::broker::ack::resolve::offsets::StoredIds;
 use crate::broker::ack::resolve::search::Search;
+use crate::broker::ack::unordered::Unordered;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
@@ -40,7 +41,6 @@ use crate::broker::messages::hash_search::HashSearches;
 use crate::broker::messages::packed::StagedOrder;
 use crate::broker::push::{Producer, distinct_queues, group_items, pack_group};
 use crate::broker::spool::Spool;
-use crate::broker::unordered::Unordered;
 use crate::broker::{kv, timers};
 use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
 use crate::pinning;

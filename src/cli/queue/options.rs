@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use crate::broker::catalog::options::conflicts::expiry_before_delivery;
 use crate::broker::catalog::options::{ConfigureRequest, retention};
-use crate::broker::console::QueueOptions;
+use crate::broker::reports::console::QueueOptions;
 use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, Table, note};
 use crate::http::console::options::{FOR_QUEEN, Kind, Setting, settings, warnings};

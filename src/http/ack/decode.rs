@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
 use crate::broker::ack::retries::AskedLimit;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
-use crate::broker::problems::unknown_statuses::Tally;
+use crate::broker::reports::problems::unknown_statuses::Tally;
 use crate::http::json;
 use crate::http::names::{ACK, Place};
 use crate::ids::{Offset, QUEUE_MODE_GROUP, TransactionHash};

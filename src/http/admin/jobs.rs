@@ -6,11 +6,11 @@ use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use crate::broker::error::BrokerError;
-use crate::broker::jobs::actions::{ActionReport, JobAction};
-use crate::broker::jobs::lookup::GroupState;
-use crate::broker::jobs::named::NamedJobs;
-use crate::broker::jobs::search::{JobDetail, JobKind, JobSearch, SCANNED_ROWS_MAX, ScanPosition};
-use crate::broker::jobs::{Job, JobFilter, JobState, Jobs, WaitCause};
+use crate::broker::job_actions::{ActionReport, JobAction};
+use crate::broker::reports::jobs::lookup::GroupState;
+use crate::broker::reports::jobs::named::NamedJobs;
+use crate::broker::reports::jobs::search::{JobDetail, JobKind, JobSearch, SCANNED_ROWS_MAX, ScanPosition};
+use crate::broker::reports::jobs::{Job, JobFilter, JobState, Jobs, WaitCause};
 use crate::http::error::{ApiError, ApiResult, coded, envelope};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;

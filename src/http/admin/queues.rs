@@ -6,9 +6,9 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::{Map, Value, json};
 
+use crate::broker::ack::history::SECONDS_MAX;
 use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
-use crate::broker::inspect::history::SECONDS_MAX;
 use crate::http::error::{ApiError, ApiResult, custom_error, envelope};
 use crate::http::json::whole;
 use crate::http::names::{Place, is_spelling_of};

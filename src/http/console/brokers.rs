@@ -12,7 +12,7 @@ use super::history::{History, MINUTES};
 use super::page::Page;
 use super::text::{State as Health, bytes, count, duration, known, moment, unknown};
 use crate::broker::admin::maintenance::Mode;
-use crate::broker::inspect::analytics::{BrokerPoint, DatabaseReport};
+use crate::broker::reports::inspect::analytics::{BrokerPoint, DatabaseReport};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 

@@ -7,7 +7,7 @@ use super::page::Page;
 use super::problems::{group_name, row_id, state_of};
 use super::queues::page_offset;
 use super::text::{LAG_MEANING, State as Health, count, duration, link, search_box};
-use crate::broker::inspect::groups::GroupTotals;
+use crate::broker::reports::inspect::groups::GroupTotals;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 

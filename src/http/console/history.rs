@@ -7,9 +7,9 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 use super::frame::{PageResult, Visitor};
 use super::graph::{Axis, fitted_start};
-use crate::broker::console::QueueAtMinute;
-use crate::broker::console::trends::recorded_until;
-use crate::broker::inspect::analytics::BrokerPoint;
+use crate::broker::reports::console::QueueAtMinute;
+use crate::broker::reports::console::trends::recorded_until;
+use crate::broker::reports::inspect::analytics::BrokerPoint;
 use crate::http::state::AppState;
 
 pub const MINUTES: usize = 180;

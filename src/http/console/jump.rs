@@ -7,7 +7,7 @@ use super::controls::visible_controls;
 use super::frame::{PageQuery, PageResult, Visitor, headers};
 use super::problems::group_name;
 use super::text::link;
-use crate::broker::console::QueueOrder;
+use crate::broker::reports::console::QueueOrder;
 use crate::http::state::AppState;
 use crate::input::case::folded;
 

@@ -13,11 +13,11 @@ use super::queues::{choice, page_offset};
 use super::text::{
     State as Health, bytes, count, counted, duration, escaped, link, replay_of, search_box, seconds_since, time,
 };
-use crate::broker::console::MessageList;
-use crate::broker::inspect::log::WrittenFilter;
-use crate::broker::inspect::messages::{ListedMessage, MessageFilter, MessageStatus, SKIP_MAX};
-use crate::broker::inspect::search::Search;
 use crate::broker::messages::headers::original_transaction_id;
+use crate::broker::reports::console::MessageList;
+use crate::broker::reports::inspect::log::WrittenFilter;
+use crate::broker::reports::inspect::messages::{ListedMessage, MessageFilter, MessageStatus, SKIP_MAX};
+use crate::broker::reports::inspect::search::Search;
 use crate::http::error::ApiError;
 use crate::http::inspect::search::{read_resume, write_resume};
 use crate::http::request::extract::Query;

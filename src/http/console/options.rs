@@ -9,7 +9,7 @@ use super::text::{bytes, count, counted, duration, link};
 use crate::broker::catalog::options::conflicts::{self, deletion_ages};
 use crate::broker::catalog::options::words::{self, NOT_SET};
 use crate::broker::catalog::queues::Queue;
-use crate::broker::console::QueueOptions;
+use crate::broker::reports::console::QueueOptions;
 use crate::input::duration::{self as durations, Unit};
 use crate::input::{self, rate, size};
 

@@ -11,8 +11,8 @@ use super::page::Page;
 use super::problems::{self, Findings, TEST_GROUP, row_id};
 use super::text::{State as Health, count, counted, duration, known, link, rate, seconds_since, shell, unknown};
 use super::trends::Trend;
-use crate::broker::console::{Groups, RankedQueue};
-use crate::broker::inspect::Overview;
+use crate::broker::reports::console::{Groups, RankedQueue};
+use crate::broker::reports::inspect::Overview;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 

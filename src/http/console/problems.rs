@@ -12,11 +12,11 @@ use super::frame::{PageResult, Visitor};
 use super::graph::spark;
 use super::text::{State, bytes, count, counted, duration, link, mark, moment, seconds_since};
 use super::trends::RECENT;
-use crate::broker::console::new_letters::NewLetters;
-use crate::broker::console::trends::{Subject, TrendPoint};
-use crate::broker::inspect::groups::GroupTotals;
-use crate::broker::problems::{Kind, Problem, ProblemFilter, omitted};
-pub use crate::broker::problems::{TEST_GROUP, group_name};
+use crate::broker::reports::console::new_letters::NewLetters;
+use crate::broker::reports::console::trends::{Subject, TrendPoint};
+use crate::broker::reports::inspect::groups::GroupTotals;
+use crate::broker::reports::problems::{Kind, Problem, ProblemFilter, omitted};
+pub use crate::broker::reports::problems::{TEST_GROUP, group_name};
 use crate::http::state::AppState;
 
 /// The overview lists at most this many problems of each kind, and only counts the rest.

@@ -7,7 +7,7 @@ use super::history::History;
 use super::overview::queue_table;
 use super::page::Page;
 use super::text::{count, link, search_box};
-use crate::broker::console::{QUEUES_MAX, QueueOrder};
+use crate::broker::reports::console::{QUEUES_MAX, QueueOrder};
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;

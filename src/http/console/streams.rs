@@ -8,7 +8,7 @@ use super::page::{Page, not_found};
 use super::problems::row_id;
 use super::text::{LAG_MEANING, State, bytes, count, counted, duration, link, unknown};
 use crate::broker::admin::group_use::Reports;
-use crate::broker::console::{Groups, QUEUES_MAX};
+use crate::broker::reports::console::{Groups, QUEUES_MAX};
 use crate::broker::streams::QuerySummary;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;

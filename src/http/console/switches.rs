@@ -5,7 +5,7 @@ use maud::{Html, html};
 use super::frame::Visitor;
 use super::text::{counted, curl, duration, escaped, moment};
 use crate::broker::catalog::queues::Queue;
-use crate::broker::console::GroupPosition;
+use crate::broker::reports::console::GroupPosition;
 
 /// How long deliveries and acks stay on record (one week) when a user turns on message history in the console.
 const HISTORY_SECONDS: i32 = 604_800;

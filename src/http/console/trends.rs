@@ -5,7 +5,7 @@ use maud::{Html, html};
 
 use super::frame::{PageResult, Visitor};
 use super::graph::{Axis, Series, chart, fitted_start};
-use crate::broker::console::trends::{Period, Subject, TrendPoint, recorded_until};
+use crate::broker::reports::console::trends::{Period, Subject, TrendPoint, recorded_until};
 use crate::http::state::AppState;
 
 /// The default time range of the charts: the last three hours, with one point per minute.

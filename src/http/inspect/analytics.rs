@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::dead_letters::causes::signature;
-use crate::broker::inspect::QueueFilter;
-use crate::broker::inspect::analytics::{QueuePoint, Window};
+use crate::broker::reports::inspect::QueueFilter;
+use crate::broker::reports::inspect::analytics::{QueuePoint, Window};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::inspect::resources::queue_not_found;
 use crate::http::inspect::status::paging;

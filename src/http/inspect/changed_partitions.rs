@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::broker::inspect::{After, ChangedPartition, Inspection};
+use crate::broker::reports::inspect::{After, ChangedPartition, Inspection};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::json::json_bytes;
 use crate::http::json::{self, timestamp, with_whole_numbers};

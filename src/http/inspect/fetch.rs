@@ -10,8 +10,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::messages::{json_response, raw_json};
-use crate::broker::inspect::fetch::{Fetch, FetchEntry};
-use crate::broker::inspect::log::Record;
+use crate::broker::reports::inspect::fetch::{Fetch, FetchEntry};
+use crate::broker::reports::inspect::log::Record;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::json::with_whole_numbers;
 use crate::http::request::body::CommandBody;

@@ -8,8 +8,8 @@ use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
 use super::problems::ListedProblem;
-use crate::broker::inspect::groups::{CursorLag, CursorList, GroupTotals, PartitionStates};
-use crate::broker::problems::{Problem, ProblemFilter};
+use crate::broker::reports::inspect::groups::{CursorLag, CursorList, GroupTotals, PartitionStates};
+use crate::broker::reports::problems::{Problem, ProblemFilter};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};

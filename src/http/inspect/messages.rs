@@ -11,10 +11,10 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use crate::broker::ack::history::EventKind;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerError;
-use crate::broker::inspect::history::EventKind;
-use crate::broker::inspect::messages::{
+use crate::broker::reports::inspect::messages::{
     ListedMessage, MessageDetail, MessageFilter, MessagePage, MessageStatus, PAGE_MAX, PartitionCursor,
 };
 use crate::http::error::{ApiError, ApiResult, custom_error, envelope};

@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use crate::broker::problems::Problem;
+use crate::broker::reports::problems::Problem;
 use crate::http::schema::models::{Time, models};
 use crate::http::schema::words;
 

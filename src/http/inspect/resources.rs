@@ -10,8 +10,10 @@ use uuid::Uuid;
 
 use crate::broker::catalog::options;
 use crate::broker::error::BrokerError;
-use crate::broker::inspect::{Depth, Label, LabelSummary, PartitionDetail, QueueDetail, QueueSummary, Spread, Totals};
 use crate::broker::kv::quotas::Usage;
+use crate::broker::reports::inspect::{
+    Depth, Label, LabelSummary, PartitionDetail, QueueDetail, QueueSummary, Spread, Totals,
+};
 use crate::http::error::{ApiResult, envelope};
 use crate::http::json::json_bytes;
 use crate::http::request::caller::Caller;

@@ -5,8 +5,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
 
 use super::messages::{StoredMessage, json_response};
-use crate::broker::inspect::log::WrittenFilter;
-use crate::broker::inspect::search::{Resume, Search, SearchResult, TIME_MAX};
+use crate::broker::reports::inspect::log::WrittenFilter;
+use crate::broker::reports::inspect::search::{Resume, Search, SearchResult, TIME_MAX};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, instant_of};

@@ -4,7 +4,7 @@ use axum::extract::Path;
 use uuid::Uuid;
 
 use crate::broker::catalog::queues::Queue;
-use crate::broker::inspect::{PartitionDetail, QueueDetail, QueueFilter, QueueSummary, Totals};
+use crate::broker::reports::inspect::{PartitionDetail, QueueDetail, QueueFilter, QueueSummary, Totals};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::inspect::resources::{MessageCounts, counts, queue_not_found};
 use crate::http::inspect::window::range;

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::fetch::LogRecord;
 use crate::broker::concurrency::memory::Held;
-use crate::broker::inspect::log::{LocatedRecords, WrittenFilter};
+use crate::broker::reports::inspect::log::{LocatedRecords, WrittenFilter};
 use crate::http::error::{ApiError, ApiResult, ERROR};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, instant_of};

@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::broker::inspect::traces::{TraceEvent, TraceRow};
+use crate::broker::reports::inspect::traces::{TraceEvent, TraceRow};
 use crate::http::error::{ApiError, ApiResult, ERROR};
 use crate::http::inspect::status::{Pagination, pagination, paging};
 use crate::http::request::body::CommandBody;

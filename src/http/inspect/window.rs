@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, Datelike, Duration, Utc};
 
-use crate::broker::inspect::analytics::Window;
+use crate::broker::reports::inspect::analytics::Window;
 use crate::http::error::ApiResult;
 use crate::http::request::extract::{Query, instant_of};
 use crate::http::schema::models::{Time, models};

@@ -7,8 +7,8 @@ use chrono::{DateTime, Utc};
 
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
-use crate::broker::inspect::QueueSummary;
-use crate::broker::inspect::analytics::{QueuePoint, Window};
+use crate::broker::reports::inspect::QueueSummary;
+use crate::broker::reports::inspect::analytics::{QueuePoint, Window};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::inspect::status::filter;
 use crate::http::inspect::window::{Lag, Period, buckets, lag, mean, period, round2, window};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 
-use crate::broker::inspect::QueueFilter;
+use crate::broker::reports::inspect::QueueFilter;
 use crate::http::access::Access;
 use crate::http::authentication::RequestIdentity;
 use crate::http::authentication::token::Token;

@@ -1,6 +1,6 @@
 //! The schemas of the routes that configure, pause and delete queues.
 
-use crate::broker::inspect::history::SECONDS_MAX;
+use crate::broker::ack::history::SECONDS_MAX;
 use crate::http::error::ERROR;
 use crate::http::schema::{
     BOOLEAN, INTEGER, NULL, NUMBER, Schema, TEXT, TRUE, array, between, component, fields_of, optional,

@@ -1,7 +1,7 @@
 //! `GET /api/v1/system/doctor`, which checks the database, the other brokers and this process for safety and
 //! performance problems.
 
-use crate::broker::console::doctor::diagnosis;
+use crate::broker::reports::console::doctor::diagnosis;
 use crate::http::error::ApiResult;
 use crate::http::inspect::problems::ListedProblem;
 use crate::http::routes::{Route, route};

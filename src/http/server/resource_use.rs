@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::system::{BROKER, by_bucket, points_of};
-use crate::broker::inspect::analytics::BrokerPoint;
+use crate::broker::reports::inspect::analytics::BrokerPoint;
 use crate::http::error::ApiResult;
 use crate::http::inspect::window::{Period, period, round2, window};
 use crate::http::request::extract::Query;

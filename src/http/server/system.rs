@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::broker::inspect::analytics::{BrokerPoint, Operations, QueuePoint, Window};
-use crate::broker::inspect::{Inspection, QueueFilter, QueueSummary};
+use crate::broker::reports::inspect::analytics::{BrokerPoint, Operations, QueuePoint, Window};
+use crate::broker::reports::inspect::{Inspection, QueueFilter, QueueSummary};
 use crate::http::error::ApiResult;
 use crate::http::inspect::resources::{MessageCounts, counts};
 use crate::http::inspect::status::filter;

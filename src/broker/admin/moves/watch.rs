@@ -14,13 +14,13 @@ use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::broker::activity::counters::Activity;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::long_work;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::notify::peers::Peers;
 use crate::broker::spool::Spool;
-use crate::broker::statistics::counters::Activity;
 use crate::broker::timers::alarm::Alarm;
 use crate::ids::TenantId;
 use crate::metrics as names;

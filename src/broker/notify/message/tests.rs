@@ -3,7 +3,7 @@
 use futures_util::FutureExt;
 
 use super::*;
-use crate::broker::autopilot::relay::{IDS_MAX, REPORTS_PER_MESSAGE};
+use crate::broker::ack::pacing::relay::{IDS_MAX, REPORTS_PER_MESSAGE};
 
 fn largest_assignment() -> Assignment {
     Assignment(i32::MAX, i64::MAX, Some(Uuid::max().into()))

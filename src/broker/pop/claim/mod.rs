@@ -17,6 +17,7 @@
 mod claims;
 mod fusion;
 mod guarded;
+mod takes;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -35,13 +36,13 @@ use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::{Hold, LeaseTerms, Readiness, ReadyGroup, ReadyIndex};
-use crate::broker::unordered::takes::{Take, Takes, Took};
 use crate::ids::{LeaseId, PartitionId};
 use crate::store::Store;
 use crate::store::cursors::claims::general::{Claim, ClaimOutcome, ClaimOutcomes, WINDOW_MESSAGES};
 use crate::store::unordered::takes::Demand;
 pub use claims::Claims;
 pub use fusion::ClaimFusion;
+pub use takes::{Take, Takes, Took};
 
 /// The maximum number of partitions that a pop tries to lease in one statement.
 const CANDIDATES_MAX: i64 = 64;

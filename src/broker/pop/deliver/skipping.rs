@@ -23,12 +23,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::broker::activity::counters::Activity;
 use crate::broker::concurrency::shared_statement::Outputs;
 use crate::broker::error::BrokerResult;
 use crate::broker::pop::delivery::Delivered;
 use crate::broker::pop::shared_rows::{Row, Rows, SharedRows};
 use crate::broker::ready::ReadyIndex;
-use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, Offset};
 use crate::store::Store;
 use crate::store::catalog::groups::SeedWait;

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::{QUEUES_MAX, Receipts, Sent, unanswered, worker_of};
+use crate::broker::ack::unordered::{Unordered, announcements};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::batcher::Batch;
 use crate::broker::concurrency::memory::Held;
@@ -19,7 +20,6 @@ use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::push::{Producer, PushItem};
-use crate::broker::unordered::{Unordered, announcements};
 use crate::ids::{QUEUE_MODE_GROUP, TransactionHash, message_ids};
 use crate::store::messages::group_replays::{GroupReplay, Lineage};
 use crate::store::messages::partitions::PartitionKey;

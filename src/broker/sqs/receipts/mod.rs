@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use crate::broker::ack::unordered::Unordered;
 use crate::broker::catalog::staged_wait::StagedWaits;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::concurrency::result_cache::ResultCache;
@@ -20,7 +21,6 @@ use crate::broker::error::BrokerError;
 use crate::broker::messages::append::WriteContext;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::announcer::Announcer;
-use crate::broker::unordered::Unordered;
 use crate::ids::{GroupId, QueueId};
 use crate::store::unordered::counts::MarkedCounts;
 pub use crate::store::unordered::counts::MessageCounts;

@@ -4,8 +4,8 @@ use maud::{Html, html};
 use uuid::Uuid;
 
 use super::Selection;
-use crate::broker::console::LetterName;
 use crate::broker::dead_letters::causes::LetterLine;
+use crate::broker::reports::console::LetterName;
 use crate::http::console::frame::{PageResult, Visitor};
 use crate::http::console::problems::{group_name, row_id};
 use crate::http::console::text::{count, link, moment, replay_of};

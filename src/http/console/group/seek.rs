@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{Selection, group_not_found, page};
 use crate::broker::admin::groups::{SeekTo, Unread};
-use crate::broker::console::SeekPreview;
+use crate::broker::reports::console::SeekPreview;
 use crate::http::console::forms::{has_grown, shown_counts, submitted};
 use crate::http::console::frame::{PageResult, Visitor};
 use crate::http::console::text::{count, counted, curl, escaped, link, time};

@@ -3,8 +3,8 @@
 use chrono::{DateTime, Utc};
 use maud::{Html, html};
 
-use crate::broker::jobs::search::{FoundJob, JobDetail};
-use crate::broker::problems::group_name;
+use crate::broker::reports::jobs::search::{FoundJob, JobDetail};
+use crate::broker::reports::problems::group_name;
 use crate::http::console::frame::Visitor;
 use crate::http::console::text::{duration, link, replay_of, seconds_since};
 use crate::http::console::{group_jobs, payload};

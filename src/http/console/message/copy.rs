@@ -5,10 +5,10 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::{Selection, outcome, page};
-use crate::broker::inspect::messages::{ListedMessage, MessageDetail};
 use crate::broker::messages::encryption::is_envelope;
 use crate::broker::messages::headers::{self, Headers};
 use crate::broker::push::{Producer, PushItem, PushStatus};
+use crate::broker::reports::inspect::messages::{ListedMessage, MessageDetail};
 use crate::http::console::frame::{PageResult, Visitor};
 use crate::http::console::text::{State as Health, curl};
 use crate::http::error::{ApiError, ApiResult};

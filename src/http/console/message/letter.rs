@@ -4,8 +4,8 @@ use maud::{Html, html};
 use serde_json::json;
 
 use super::{Selection, attempts};
-use crate::broker::console::GroupFailure;
-use crate::broker::inspect::messages::ListedMessage;
+use crate::broker::reports::console::GroupFailure;
+use crate::broker::reports::inspect::messages::ListedMessage;
 use crate::http::console::dead_letters::preview::group_names;
 use crate::http::console::frame::Visitor;
 use crate::http::console::problems::group_name;

@@ -4,10 +4,10 @@ use maud::{Html, html};
 
 use super::Selection;
 use crate::broker::catalog::queues::Queue;
-use crate::broker::inspect::messages::ListedMessage;
-use crate::broker::jobs::lookup::GroupState;
-use crate::broker::jobs::replays::MessageFate;
 use crate::broker::messages::headers::original_transaction_id;
+use crate::broker::reports::inspect::messages::ListedMessage;
+use crate::broker::reports::jobs::lookup::GroupState;
+use crate::broker::reports::jobs::replays::MessageFate;
 use crate::http::console::frame::{PageResult, Visitor};
 use crate::http::console::problems::group_name;
 use crate::http::console::text::{State as Health, link};

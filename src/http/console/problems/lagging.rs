@@ -3,7 +3,7 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use maud::{Html, html};
 
-use crate::broker::console::trends::TrendPoint;
+use crate::broker::reports::console::trends::TrendPoint;
 use crate::http::console::cause::cause_text;
 use crate::http::console::text::{count, counted, moment};
 

@@ -6,11 +6,11 @@ use maud::{Html, html};
 
 use super::{ROWS_MAX, content, filter, outcome, pages, required, summary_table};
 use crate::broker::concurrency::memory::Purpose;
-use crate::broker::console::Tallied;
 use crate::broker::kv::locks::NAMESPACE;
 use crate::broker::kv::quotas::Demand;
 use crate::broker::kv::{Change, KeyName, KeyRange, KeyResult, KeyRow, Operation, Write, WriteRejection};
 use crate::broker::push::Producer;
+use crate::broker::reports::console::Tallied;
 use crate::broker::transaction::StateOperations;
 use crate::http::console::forms::submitted;
 use crate::http::console::frame::{PageQuery, PageResult, Tab, Visitor};

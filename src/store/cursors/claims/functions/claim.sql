@@ -168,7 +168,7 @@ BEGIN
     is_suspect := is_near_limit;
     IF (expiries > 0 OR candidate.attempt_end >= first OR is_marked) AND NOT conflating AND queen.is_paced_lease(candidate.lease) THEN
         is_suspect := is_near_limit OR expiries + retries >= 2 OR queen.is_last_retry(reader, retries);
-        -- The batch shrinks after an expiry, by the same factor as in broker/autopilot/batch_size.rs.
+        -- The batch shrinks after an expiry, by the same factor as in broker/ack/pacing/batch_size.rs.
         last := least(last, CASE WHEN expiries > 0 THEN first + (messages_left - 1) / 4 END);
     END IF;
     IF is_suspect THEN
