@@ -2,18 +2,22 @@
 //! those that a consumer has finished or leased since they were read.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::broker::ack::Release;
 use crate::broker::ack::outcome::{Change, LetterSpace, letter_of};
+use crate::broker::ack::{AckPipeline, Release};
+use crate::broker::activity::counters::Activity;
 use crate::broker::catalog::queues::Queue;
-use crate::broker::concurrency::memory::Purpose;
+use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::BrokerResult;
+use crate::broker::messages::encryption::Encryption;
+use crate::broker::reports::inspect::Inspection;
 use crate::broker::reports::jobs::{Job, JobRange, JobRow, JobState, Jobs};
 use crate::ids::LeaseId;
-use crate::store::StoreError;
 use crate::store::admin::jobs::{CHANGES_MAX, JobOutcome};
 use crate::store::cursors::acks::letters::FiledLetter;
+use crate::store::{Store, StoreError};
 
 const PAGE_JOBS: usize = 1_000;
 /// A later page would also select the jobs that consumers have started since the request began.
@@ -76,7 +80,18 @@ fn may_be_exhausted(queue: &Queue, job: &JobRow) -> bool {
     job.lease_id.is_some() || may_be_paused || redriving.is_some_and(|profile| job.attempts >= profile.receives_max)
 }
 
-impl Jobs {
+#[derive(Clone, Debug)]
+pub struct JobActions {
+    pub(super) store: Store,
+    pub(super) jobs: Jobs,
+    pub(super) inspection: Inspection,
+    pub(super) ack: AckPipeline,
+    pub(super) encryption: Encryption,
+    pub(super) memory: Memory,
+    pub(super) activity: Arc<Activity>,
+}
+
+impl JobActions {
     /// Applies the action to each job of the range once. If this is cancelled, waiting pops may not be woken.
     pub async fn apply(&self, queue: &Queue, mut range: JobRange, action: JobAction) -> BrokerResult<ActionReport> {
         let (deadline, mut report) = (Instant::now() + REQUEST_TIMEOUT, ActionReport::default());
@@ -108,7 +123,8 @@ impl Jobs {
                 self.apply_to_first(queue, &mut rows, action, takes_batches, &mut report).await?;
             }
             // The retry itself ends a pause that crashes have caused.
-            report.is_paused = report.is_paused || action == JobAction::Retry && self.is_any_paused(&positions).await?;
+            report.is_paused =
+                report.is_paused || action == JobAction::Retry && self.jobs.is_any_paused(&positions).await?;
             let Some(next) = next else { return Ok(ActionReport { is_complete: true, ..report }) };
             range.from = next;
         }
@@ -138,9 +154,9 @@ impl Jobs {
                 }
                 continue;
             }
-            let Job { row, last_error, .. } = self.job(queue.qualified_name(), row);
+            let Job { row, last_error, .. } = self.jobs.job(queue.qualified_name(), row);
             let reason = last_error.as_deref().unwrap_or(DEFAULT_REASON);
-            let Some(source) = self.segment_of(&row, &mut segment).await? else {
+            let Some(source) = self.jobs.segment_of(&row, &mut segment).await? else {
                 report.add(JobOutcome::Gone);
                 continue;
             };

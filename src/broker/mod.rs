@@ -55,6 +55,7 @@ use crate::broker::dead_letters::DeadLetters;
 use crate::broker::dead_letters::bulk::LetterJobs;
 use crate::broker::erasure::Eraser;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::job_actions::JobActions;
 use crate::broker::kv::KeyReader;
 use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::Quotas;
@@ -123,6 +124,7 @@ pub struct Broker {
     log_readers: LogReaders,
     history: MessageHistory,
     jobs: Arc<jobs::Jobs>,
+    job_actions: Arc<JobActions>,
     letter_jobs: LetterJobs,
     console: Console,
     problems: Arc<problems::Problems>,
@@ -156,8 +158,8 @@ impl Broker {
     /// again.
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
         let popped = self.pop.pop(call).await?;
-        if let Some(Popped { delivery: Some(answer), .. }) = &popped {
-            self.history.delivered(&call.request, answer);
+        if let Some(Popped { delivery: Some(delivery), .. }) = &popped {
+            delivery.record_in(&self.history, &call.request);
         }
         Ok(popped)
     }
@@ -191,7 +193,7 @@ impl Broker {
     ) -> BrokerResult<Result<Committed, Refusal>> {
         self.admission.admit(producer.tenant, &bundle.pushes, &bundle.state_ops.timers).await?;
         let verdict = self.transactions.transact(bundle, producer).await?;
-        self.acks.record_transaction(bundle, producer, &verdict).await;
+        transaction::ack_results::record(&self.acks, bundle, producer, &verdict).await;
         Ok(verdict)
     }
 
@@ -337,6 +339,10 @@ impl Broker {
 
     pub fn jobs(&self) -> &jobs::Jobs {
         &self.jobs
+    }
+
+    pub fn job_actions(&self) -> &JobActions {
+        &self.job_actions
     }
 
     pub fn group_list(&self) -> &GroupList {

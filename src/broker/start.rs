@@ -32,6 +32,7 @@ use crate::broker::dead_letters::DeadLetters;
 use crate::broker::dead_letters::bulk::LetterJobs;
 use crate::broker::erasure::Eraser;
 use crate::broker::expiry::QueueExpiry;
+use crate::broker::job_actions::JobActions;
 use crate::broker::kv::KeyReader;
 use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::Quotas;
@@ -333,6 +334,15 @@ impl Broker {
             spool: spool.clone(),
             activity: activity.clone(),
         };
+        let job_actions = JobActions {
+            store: store.clone(),
+            jobs: jobs.clone(),
+            inspection: inspection.clone(),
+            ack: ack.clone(),
+            encryption: encryption.clone(),
+            memory: memory.clone(),
+            activity: activity.clone(),
+        };
         let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
         let problems =
             Problems::new(&store, inspection.statistics(), &maintenance, &limits, &spool, &peers, &encryption);
@@ -467,6 +477,7 @@ impl Broker {
             log_readers,
             history,
             jobs: Arc::new(jobs),
+            job_actions: Arc::new(job_actions),
             letter_jobs,
             console,
             problems,

@@ -16,13 +16,10 @@ use crate::broker::ack::resolve::decision::{AckStatus, Signal};
 use crate::broker::ack::{AckError, AckItem, AckTarget, Acked, PresentedLease};
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::encryption::Encryption;
-use crate::broker::pop::{PopDelivery, PopRequest};
-use crate::broker::reports::inspect::messages::ListedMessage;
-use crate::ids::TenantId;
+use crate::ids::{PartitionId, TenantId};
 use crate::store::Store;
 use crate::store::dead_letters::reasons;
-use crate::store::inspect::history::NewEvent;
-pub use crate::store::inspect::history::{EventKind, MessageEvent};
+pub use crate::store::inspect::history::{EventKind, MessageEvent, NewEvent};
 
 /// Longest time for which a queue keeps its history: 90 days.
 pub const SECONDS_MAX: i32 = 7_776_000;
@@ -64,25 +61,12 @@ impl MessageHistory {
         Ok(())
     }
 
-    /// Records the messages that a pop delivered.
-    pub fn delivered(&self, request: &PopRequest, answer: &PopDelivery) {
-        for part in answer.delivered.iter().filter(|part| part.span.queue.history_seconds.is_some()) {
-            let tenant = part.span.queue.tenant;
-            if !self.is_enabled_for(tenant) {
-                self.tenants.rcu(|known| known.iter().copied().chain([tenant]).collect::<HashSet<_>>());
-            }
-            let (at, group) = (Utc::now(), Arc::<str>::from(request.group.as_str()));
-            self.record(part.hashes.iter().map(|hash| NewEvent {
-                partition: part.span.claimed.partition,
-                hash: *hash,
-                at,
-                kind: if request.auto_ack { EventKind::AutoAcked } else { EventKind::Delivered },
-                group: group.clone(),
-                lease: answer.lease,
-                by: request.by.clone(),
-                reason: None,
-            }));
+    /// Records deliveries from a queue that has message history enabled.
+    pub fn delivered(&self, tenant: TenantId, events: impl Iterator<Item = NewEvent>) {
+        if !self.is_enabled_for(tenant) {
+            self.tenants.rcu(|known| known.iter().copied().chain([tenant]).collect::<HashSet<_>>());
         }
+        self.record(events);
     }
 
     /// Records the outcomes of acks. Each ack is paired with its consumer group.
@@ -147,8 +131,8 @@ impl MessageHistory {
     }
 
     /// Returns the history of a message, oldest event first.
-    pub async fn of(&self, message: &ListedMessage) -> BrokerResult<Vec<MessageEvent>> {
-        let mut events = self.store.events_of(message.place.partition, message.hash, SHOWN_MAX).await?;
+    pub async fn of(&self, partition: PartitionId, id_hash: [u8; 16]) -> BrokerResult<Vec<MessageEvent>> {
+        let mut events = self.store.events_of(partition, id_hash, SHOWN_MAX).await?;
         events.reverse();
         for MessageEvent { tenant, reason, .. } in &mut events {
             reason.iter_mut().for_each(|reason| reasons::open(&self.encryption, *tenant, reason));

@@ -12,13 +12,11 @@ use crate::broker::ack::statements::PER_CALLER_MAX;
 use crate::broker::ack::statements::requests::PartitionsOf;
 use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::unordered::Unordered;
-use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
+use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked};
 use crate::broker::activity::consumers::old_leases;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerResult;
-use crate::broker::push::Producer;
-use crate::broker::transaction::{Bundle, Committed, Refusal};
 use crate::ids::{LeaseId, LeaseScope, TenantId};
 use crate::store::Store;
 pub use crate::store::cursors::acks::extensions::Extended;
@@ -31,7 +29,7 @@ const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns a test for the leases whose progress [`BatchTracker`] must learn.
-fn followed_leases() -> impl Fn(&LeaseId) -> bool + Copy {
+pub(in crate::broker) fn followed_leases() -> impl Fn(&LeaseId) -> bool + Copy {
     let is_old = old_leases();
     move |lease| lease.is_paced() || is_old(*lease)
 }
@@ -172,52 +170,5 @@ impl Acks {
             LeaseScope::Many => self.pipeline.statements().partitions.call(PartitionsOf(lease)).await?,
         };
         Ok(self.owners.owns_lease(tenant, &partitions).await?)
-    }
-
-    /// Records the acks of a finished transaction request in the pacing, the statistics and the message history.
-    pub(in crate::broker) async fn record_transaction(
-        &self,
-        bundle: &Bundle<'_>,
-        producer: Producer<'_>,
-        verdict: &Result<Committed, Refusal>,
-    ) {
-        if verdict.is_ok() {
-            self.pace_transaction(bundle).await;
-        } else if matches!(verdict, Err(Refusal::InvalidLease)) {
-            self.count_late_acks(bundle);
-        }
-        if let (Ok(committed), true) = (verdict, self.history.is_enabled_for(producer.tenant)) {
-            let acks = bundle.acks.iter().zip(&committed.dead_lettered);
-            self.history.acked(producer.sub, acks.map(|(ack, &dlq)| (&ack.group, &ack.item, Ok(Acked::Done { dlq }))));
-        }
-    }
-
-    /// Counts the acks of a transaction that was rolled back because a lease had ended.
-    fn count_late_acks(&self, bundle: &Bundle<'_>) {
-        for ack in bundle.acks {
-            if let AckTarget::Partition(wire) = ack.item.target
-                && let Some(partition) = self.store.ids().partition_of(wire)
-            {
-                self.pipeline.consumers().late_acks(partition, &ack.group, 1);
-            }
-        }
-    }
-
-    /// Reports the acks of a committed transaction as progress on their leases.
-    async fn pace_transaction(&self, bundle: &Bundle<'_>) {
-        // With several required leases, the transaction has not shown that each belongs to the caller.
-        let required = bundle.hints.first().filter(|first| bundle.hints.iter().all(|hint| hint == *first));
-        let required = required.filter(|_| bundle.acks.iter().all(|ack| ack.item.lease == PresentedLease::Absent));
-        let mut by_lease: HashMap<LeaseId, Progress> = HashMap::new();
-        let is_followed = followed_leases();
-        for ack in bundle.acks {
-            if let Some(lease) = required.unwrap_or(&ack.item.lease).id().filter(is_followed) {
-                let progress = by_lease.entry(lease).or_default();
-                progress.acked += 1;
-                progress.ids.extend(ack.item.transaction);
-                progress.has_failed |= ack.item.status != AckStatus::Completed;
-            }
-        }
-        self.pacing.acked(by_lease).await;
     }
 }

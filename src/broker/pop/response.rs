@@ -1,6 +1,12 @@
 //! The result of a pop, from which the HTTP layer builds its response.
 
+use std::sync::Arc;
+
+use chrono::Utc;
+
 use super::delivery::Delivered;
+use super::request::PopRequest;
+use crate::broker::ack::history::{EventKind, MessageHistory, NewEvent};
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::autopilot::Chosen;
 use crate::broker::catalog::groups::Policy;
@@ -33,6 +39,26 @@ pub struct PopDelivery {
     pub held: Held,
     /// The priority that a pop by label has passed over, so that these messages do not starve.
     pub higher_priority: Option<i32>,
+}
+
+impl PopDelivery {
+    /// Records the messages whose queues have message history enabled.
+    pub fn record_in(&self, history: &MessageHistory, request: &PopRequest) {
+        for part in self.delivered.iter().filter(|part| part.span.queue.history_seconds.is_some()) {
+            let (at, group) = (Utc::now(), Arc::<str>::from(request.group.as_str()));
+            let events = part.hashes.iter().map(|hash| NewEvent {
+                partition: part.span.claimed.partition,
+                hash: *hash,
+                at,
+                kind: if request.auto_ack { EventKind::AutoAcked } else { EventKind::Delivered },
+                group: group.clone(),
+                lease: self.lease,
+                by: request.by.clone(),
+                reason: None,
+            });
+            history.delivered(part.span.queue.tenant, events);
+        }
+    }
 }
 
 /// Whether a group has unfinished messages, although its pop has found none (`reportUnfinished`).

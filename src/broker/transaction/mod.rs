@@ -12,6 +12,7 @@
 //!
 //! Bundles are never spooled, and never overtake spooled or staged messages of the same partition.
 
+pub(super) mod ack_results;
 pub mod bundle;
 pub mod decide;
 pub mod delayed;

@@ -383,7 +383,7 @@ async fn change(
     let report = if asked.dry_run {
         ActionReport { changed: jobs.count(&range).await?, is_complete: true, ..ActionReport::default() }
     } else {
-        let report = jobs.apply(&queue, range, action).await?;
+        let report = state.broker()?.job_actions().apply(&queue, range, action).await?;
         state.broker()?.console().forget();
         report
     };

@@ -218,7 +218,7 @@ pub async fn apply(state: &AppState, visitor: &Visitor, form: &Query) -> PageRes
         }
     }
     let ActionReport { changed, skipped, skip_reason, is_complete, is_paused } =
-        broker.jobs().apply(&queue, filter.range(&queue), action).await?;
+        broker.job_actions().apply(&queue, filter.range(&queue), action).await?;
     broker.console().forget();
     let done = if is_paused { "will be retried. Paused jobs run only after their pause" } else { done };
     let missing = match filter.state {

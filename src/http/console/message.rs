@@ -202,7 +202,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         return not_found(state, visitor, Tab::Messages, &format!("Message {} not found", selection.id)).await;
     };
     let MessageDetail { message, dead, held, queue } = detail;
-    let events = broker.history().of(&message).await?;
+    let events = broker.history().of(message.place.partition, message.hash).await?;
     let (failures, chosen) = match dead {
         Some(_) => (
             broker.console().failures(&message).await?,

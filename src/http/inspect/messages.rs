@@ -342,7 +342,7 @@ pub async fn history(
         return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
     };
     let by = message.frame.as_ref().and_then(|frame| frame.producer_sub.as_deref());
-    let recorded = broker.history().of(&message).await?;
+    let recorded = broker.history().of(message.place.partition, message.hash).await?;
     let mut events = vec![HistoryEvent::Push(PushEvent { event: "pushed", at: Time::micros(message.created_at), by })];
     events.extend(recorded.iter().map(|event| {
         HistoryEvent::Consumer(ConsumerEvent {
