@@ -29,6 +29,7 @@ async fn every_table_and_column_has_been_considered() {
     assert_eq!(
         unknown,
         [],
-        "add these to src/store/transfer/kinds.rs or to docs/operate/export.md, and then to this test"
+        "add these to src/store/transfer/kinds.rs (and their limits to src/broker/transfer/validate.rs) or to docs/operate/export.md, \
+         and then to this test"
     );
 }
