@@ -43,6 +43,22 @@ fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     if rows.is_empty() { rows } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
 }
 
+/// The table of a command's arguments. It refers to an earlier command for the options that both have, if they are several.
+fn table_after(command: &clap::Command, earlier: &[(String, &clap::Command)]) -> String {
+    let is_in = |arg: &Arg, other: &clap::Command| {
+        !arg.is_positional()
+            && own_arguments(other).any(|its| syntax(its) == syntax(arg) && description(its) == description(arg))
+    };
+    let shared_with = |other| own_arguments(command).filter(|arg| is_in(arg, other)).count();
+    let closest = earlier.iter().rev().max_by_key(|(_, other)| shared_with(other));
+    let Some((name, other)) = closest.filter(|(_, other)| shared_with(other) >= 3) else {
+        return table(own_arguments(command));
+    };
+    let (shared, own): (Vec<&Arg>, Vec<&Arg>) = own_arguments(command).partition(|arg| is_in(arg, other));
+    let flags: Vec<String> = shared.iter().filter_map(|arg| arg.get_long()).map(|long| format!("`--{long}`")).collect();
+    format!("\nAs in [`{name}`](#{}): {}.\n{}", name.replace(' ', "-"), flags.join(", "), table(own.into_iter()))
+}
+
 #[test]
 fn the_command_reference_is_current() {
     let root = all_commands();
@@ -55,7 +71,8 @@ fn the_command_reference_is_current() {
     page.push_str(&format!("\n## Options of all client commands\n{options}{CLIENT_NOTES}"));
     page.push_str("\n## Exit codes\n\n| Code | Meaning |\n|---|---|\n");
     page.extend(EXIT_CODES.map(|(code, meaning)| format!("| {code} | {} |\n", markdown(meaning))));
-    for (name, command) in descendants("regent", &root) {
+    let commands = descendants("regent", &root);
+    for (nth, (name, command)) in commands.iter().enumerate() {
         let level = "#".repeat(name.split(' ').count());
         let purpose = about(command).trim_end_matches('.').lines().map(markdown).collect::<Vec<_>>().join("\n");
         page.push_str(&format!("\n{level} {name}\n\n{purpose}.\n\n```text\n{}\n```\n", usage(command)));
@@ -63,7 +80,7 @@ fn the_command_reference_is_current() {
             page.push_str("\nThe [configuration reference](configuration.md) lists every option of `regent serve`.\n");
             continue;
         }
-        page.push_str(&table(own_arguments(command)));
+        page.push_str(&table_after(command, &commands[..nth]));
         if let Some(examples) = command.get_after_help() {
             page.push_str(&format!("\n```text\n{examples}\n```\n"));
         }
