@@ -1,18 +1,5 @@
 -- Jobs that keep their place in an ordered partition although they fail, or crash their worker (held_jobs.rs).
 
--- Whether the broker has paused this cursor, because its next job keeps crashing the worker. That pause has no end, so it needs no
--- pause_set_at, and that column marks it.
-CREATE OR REPLACE FUNCTION queen.has_crash_pause(c queen.log_consumers) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
-    SELECT (c.pause_set_at = '-infinity' AND c.paused_until IS NOT NULL) IS TRUE
-$$;
-GRANT EXECUTE ON FUNCTION queen.has_crash_pause TO PUBLIC;
-
--- Returns the offset of a cursor's held job, or NULL. The fast path of acks and resets of the retry count leave the column behind.
-CREATE OR REPLACE FUNCTION queen.held_job(c queen.log_consumers) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
-    SELECT CASE WHEN c.held_offset > c.committed AND (c.batch_retry_count > 0 OR queen.has_crash_pause(c)) THEN c.held_offset END
-$$;
-GRANT EXECUTE ON FUNCTION queen.held_job TO PUBLIC;
-
 -- Makes dead letters of a partition's held jobs below the offset `high`, which retention is about to delete. Like a `dlq` ack, it does so on
 -- any queue. Returns false if retention must come back later, because such a job is locked, or has been running for less than ten minutes.
 CREATE OR REPLACE FUNCTION queen.expire_held_jobs(part bigint, high bigint) RETURNS boolean LANGUAGE plpgsql AS $$
