@@ -5,7 +5,6 @@ use std::path::Path;
 
 use super::catalog::columns::{clear_finished_attempt, partition_created_at};
 use super::catalog::new_rows::{insert_cursors, insert_partitions};
-use super::catalog::positions::start_of;
 use super::cursors::acks::advances::{OnLocked, advance_sql};
 use super::messages::guarded::Append;
 use super::messages::hashes::first_since;
@@ -65,7 +64,6 @@ fn every_header_names_all_parameters() {
 
 #[test]
 fn copies_of_shared_fragments_are_current() {
-    assert_copied(&["first_claim"], start_of!());
     assert_copied(&["first_claim"], insert_cursors!("taken", "…", "…"));
     assert_copied(&["append", "create_partitions"], insert_partitions!("wanted", "…", "…"));
     assert_copied(&["insert_segments", "append"], partition_created_at!());

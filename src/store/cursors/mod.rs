@@ -11,8 +11,17 @@
 //! | Ack | `acks/sql/advance.sql` | `queen.write_cursors`, after its caller has decided the outcome |
 //!
 //! A new rule for claims belongs in `queen.plan_claim`, and `queen.is_plain_cursor` must reject the cursors to which it
-//! applies. `unordered/sql/check.sql` must know every reason to wait. A new column that acks change belongs in both
-//! `queen.write_cursors` and `advance.sql`.
+//! applies. A new column that acks change belongs in both `queen.write_cursors` and `advance.sql`.
+//!
+//! # A new reason to wait
+//!
+//! Every claim, check and report asks `queen.cursor_wait`, so a new reason for a cursor to wait touches three files:
+//!
+//! 1. The statement that records it in the cursor.
+//! 2. `catalog/functions/cursor_wait.sql`, which gives it a name and an end.
+//! 3. `claims/functions/plain_cursors.sql`, so that the guarded statements leave such a cursor to the general claim.
+//!
+//! `tests/it/store/cursor_states.rs` compares all readers with a real claim.
 //!
 //! # Every statement that leases or moves a cursor
 //!

@@ -22,8 +22,8 @@ END $$;
 GRANT EXECUTE ON FUNCTION queen.begin_leasing TO PUBLIC;
 
 -- Locks the group's cursor in a partition, and then reads the clock and the partition. `address` is NULL if the cursor is missing or
--- another transaction has locked it. `leased_until` is the end of a pause, or of a lease from the time when the queue was ordered. It is at
--- most a day ahead for a pause, because PostgreSQL 15 cannot subtract `infinity`.
+-- another transaction has locked it. `leased_until` is the end of the cursor's wait (`queen.cursor_wait`), if it has one. It is at most a
+-- day ahead, because PostgreSQL 15 cannot subtract `infinity`.
 --
 -- Waiting for the lock cannot deadlock while the caller holds no other cursor, which is what `may_wait` must say. The function never
 -- waits for a cursor with an ordered lease, which an application may keep locked for a long time.
@@ -33,22 +33,23 @@ CREATE OR REPLACE FUNCTION queen.visit_partition(partition bigint, reader int, m
     OUT partition_name text, OUT queue_id int, OUT last_offset bigint, OUT log_start bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
-    pause_end timestamptz;
+    wait_end timestamptz;
 BEGIN
-    SELECT c.ctid, c.committed, c.handed_out, c.handed_at, c.next_due, c.attempt_end,
-           CASE WHEN c.worker_id IS NOT NULL THEN c.lease_expires_at END, c.paused_until
-    INTO address, committed, handed_out, handed_at, next_due, attempt_end, leased_until, pause_end
-    FROM queen.log_consumers c WHERE c.partition_id = partition AND c.group_id BETWEEN reader AND reader
-    ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED;
+    SELECT c.ctid, c.committed, c.handed_out, c.handed_at, c.next_due, c.attempt_end, w.until
+    INTO address, committed, handed_out, handed_at, next_due, attempt_end, wait_end
+    FROM queen.log_consumers c, queen.cursor_wait(c, false, statement_timestamp()) w
+    WHERE c.partition_id = partition AND c.group_id BETWEEN reader AND reader
+    ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c SKIP LOCKED;
     IF NOT FOUND AND may_wait THEN
-        SELECT c.ctid, c.committed, c.handed_out, c.handed_at, c.next_due, c.attempt_end, c.paused_until
-        INTO address, committed, handed_out, handed_at, next_due, attempt_end, pause_end
-        FROM queen.log_consumers c WHERE c.partition_id = partition AND c.group_id BETWEEN reader AND reader AND c.worker_id IS NULL
-        ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+        SELECT c.ctid, c.committed, c.handed_out, c.handed_at, c.next_due, c.attempt_end, w.until
+        INTO address, committed, handed_out, handed_at, next_due, attempt_end, wait_end
+        FROM queen.log_consumers c, queen.cursor_wait(c, false, statement_timestamp()) w
+        WHERE c.partition_id = partition AND c.group_id BETWEEN reader AND reader AND c.worker_id IS NULL
+        ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c;
     END IF;
     at := clock_timestamp();
-    IF pause_end > at THEN
-        leased_until := least(pause_end, at + interval '1 day');
+    IF wait_end > at THEN
+        leased_until := least(wait_end, at + interval '1 day');
     END IF;
     SELECT p.name, p.queue_id, p.last_offset, p.log_start INTO partition_name, queue_id, last_offset, log_start
     FROM queen.log_partitions p WHERE p.id BETWEEN partition AND partition ORDER BY p.id DESC LIMIT 1;

@@ -4,14 +4,14 @@
 --
 --   $1 group_ids int[]            $2 partition_ids bigint[]    $3 ignores_order boolean[]
 --   $4 window_messages bigint     $5 narrow_span bigint
-SELECT date_part('epoch', CASE WHEN pause.is_last THEN c.paused_until ELSE unpaused.at END - statement_timestamp()) AS seconds,
+SELECT date_part('epoch', CASE WHEN wait.is_last THEN c.held_until ELSE message.at END - statement_timestamp()) AS seconds,
   c.handed_out IS NOT NULL AS is_behind,
   (limits.until IS NOT NULL OR CASE
     WHEN c.leased_until IS NOT NULL THEN p.last_offset > c.batch_end
     WHEN order_kept.is_held THEN log.has_new
     ELSE next.at IN (d.retry_at, new.at) END) IS TRUE AS ends_with_message,
   (limits.until IS NULL AND CASE
-    WHEN pause.is_last THEN false
+    WHEN wait.is_last THEN false
     WHEN c.leased_until IS NOT NULL THEN false
     WHEN order_kept.is_held THEN NOT log.has_new
     ELSE NOT q.ordered OR c.handed_out IS NOT NULL OR q.window_buffer > 0 END) IS TRUE AS admits_new,
@@ -25,18 +25,16 @@ LEFT JOIN LATERAL (
     (profile ->> 'fifo' = 'true') IS TRUE AS is_fifo
   FROM queen.queues WHERE id = p.queue_id LIMIT 1) q ON true
 LEFT JOIN LATERAL (
-  SELECT committed, batch_end, attempt_end, not_before, handed_out, handed_at, next_due, running, rate_at,
-    CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at END AS leased_until,
-    CASE WHEN paused_until > statement_timestamp() THEN least(paused_until, statement_timestamp() + interval '1 day') END AS paused_until,
-    handed_out - committed <= $5 AS is_narrow
-  FROM queen.log_consumers WHERE p.queue_id IS NOT NULL AND partition_id = u.id AND group_id BETWEEN u.group_id AND u.group_id
-  ORDER BY group_id DESC LIMIT 1) c ON true
+  SELECT committed, batch_end, attempt_end, handed_out, handed_at, next_due, running, rate_at, w.leased_until, handed_out - committed <= $5 AS is_narrow,
+    CASE WHEN w.until > statement_timestamp() THEN least(w.until, statement_timestamp() + interval '1 day') END AS held_until
+  FROM queen.log_consumers c, queen.cursor_wait(c, q.ordered, statement_timestamp()) w
+  WHERE p.queue_id IS NOT NULL AND partition_id = u.id AND group_id BETWEEN u.group_id AND u.group_id ORDER BY group_id DESC LIMIT 1) c ON true
 CROSS JOIN LATERAL (
   SELECT delivered, p.last_offset > delivered AS has_new, (c.attempt_end > delivered) IS TRUE AS is_redelivery
   FROM (SELECT greatest(c.committed, c.handed_out, p.log_start - 1) AS delivered) offsets) log
 -- When the first message without a delivery row can be delivered. A commit time far in the future holds nothing back.
 CROSS JOIN LATERAL (
-  SELECT CASE WHEN log.has_new THEN greatest(statement_timestamp(), CASE WHEN q.ordered THEN c.not_before END,
+  SELECT CASE WHEN log.has_new THEN greatest(statement_timestamp(),
     CASE WHEN q.delayed_processing > 0 OR q.window_buffer > 0 THEN (
       SELECT max(stored.at + make_interval(secs => seconds))
       FROM queen.stored_at(u.id, log.delivered + 1) stored (at), unnest(ARRAY[
@@ -72,6 +70,6 @@ CROSS JOIN LATERAL (
       statement_timestamp()) END AS until
   OFFSET 0) limits
 CROSS JOIN LATERAL (
-  SELECT coalesce(limits.until, next.at, CASE WHEN c.is_narrow AND c.next_due > statement_timestamp() THEN c.next_due END) AS at) unpaused
-CROSS JOIN LATERAL (SELECT c.paused_until > unpaused.at AS is_last) pause
+  SELECT coalesce(limits.until, next.at, CASE WHEN c.is_narrow AND c.next_due > statement_timestamp() THEN c.next_due END) AS at) message
+CROSS JOIN LATERAL (SELECT c.held_until > message.at AS is_last) wait
 ORDER BY u.nth

@@ -43,13 +43,11 @@ BEGIN
             SELECT ctid AS address, xmin AS version, c.committed, attempts, attempt_start, attempt_end, worker_id, batch_end, expired_ends,
                 batch_retry_count, last_error, xmax = '0' OR xmax = xmin AS is_unlocked,
                 batch_retry_count > 0 OR num_nonnulls(worker_id, attempt_start, attempt_end, expired_ends) > 0 AS was_delivered,
-                -- A pause counts for at most a day, because PostgreSQL 15 cannot subtract `infinity`.
-                CASE WHEN paused_until > at THEN least(paused_until, at + interval '1 day')
-                    WHEN worker_id IS NOT NULL AND lease_expires_at > at THEN lease_expires_at
-                    WHEN handed_out IS NOT NULL THEN at + interval '100 milliseconds'
-                    WHEN not_before > at THEN not_before END AS held_until
-            FROM queen.log_consumers c WHERE partition_id = u.partition AND group_id BETWEEN live_reader AND live_reader
-            ORDER BY group_id DESC LIMIT 1) c ON true
+                -- A wait counts for at most a day, because PostgreSQL 15 cannot subtract `infinity`.
+                CASE WHEN w.until > at THEN least(w.until, at + interval '1 day')
+                    WHEN handed_out IS NOT NULL THEN at + interval '100 milliseconds' END AS held_until
+            FROM queen.log_consumers c, queen.cursor_wait(c, true, at) w
+            WHERE partition_id = u.partition AND group_id BETWEEN live_reader AND live_reader ORDER BY group_id DESC LIMIT 1) c ON true
         CROSS JOIN LATERAL (SELECT greatest(c.committed + 1, p.log_start) AS first) f
         -- The first message that delayedProcessing holds back, among those that the pop or its window can count
         LEFT JOIN LATERAL (

@@ -19,19 +19,10 @@ kept AS MATERIALIZED (
   SELECT id FROM queen.consumer_groups
   WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) AND (NOT fenced OR queen.check_queue(queue_id))
   ORDER BY id FOR KEY SHARE),
--- Computes the offset at which each group starts reading the partition. The expression is a copy of `start_of!`.
 placed AS MATERIALIZED (
-  SELECT p.*, g.conflation,
-    CASE
-      WHEN g.mode = 'all' THEN p.log_start - 1
-      WHEN p.last_write_at < queen.start_time(g.subscribed_at, g.registered_at) - interval '1 minute' THEN p.last_offset
-      WHEN (SELECT s.created_at >= g.subscribed_at AND pg_visible_in_snapshot(s.writer, g.snapshot) IS NOT TRUE
-        FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start
-        ORDER BY s.base_offset LIMIT 1) THEN p.log_start - 1
-      ELSE queen.last_skipped(p.id, p.log_start, p.last_offset, queen.start_time(g.subscribed_at, g.registered_at),
-        CASE g.mode WHEN 'new' THEN g.snapshot END, g.snapshot_origin)
-    END AS committed
-  FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g
+  SELECT p.*, g.conflation, s.committed
+  FROM p, LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g,
+    queen.start_of(g, p.id, p.log_start, p.last_offset, p.last_write_at) s
   WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id),
 sized AS (
   SELECT *, count(*) FILTER (WHERE available > 0) OVER w AS rank, sum(available) OVER w - available AS before
