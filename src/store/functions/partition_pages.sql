@@ -1,0 +1,23 @@
+-- Pages of a queue's partitions (`messages/partition_pages.rs`). The planner inlines these functions.
+
+-- Up to `size` partitions in name order, after the name `after`, or from the start if that is NULL.
+CREATE OR REPLACE FUNCTION queen.ascending_page(queue integer, after text, size bigint) RETURNS SETOF queen.log_partitions
+LANGUAGE sql STABLE AS $$
+    SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND name >= coalesce($2, '') AND name IS DISTINCT FROM $2 ORDER BY name LIMIT $3
+$$;
+GRANT EXECUTE ON FUNCTION queen.ascending_page TO PUBLIC;
+
+-- Up to `size` partitions in descending name order, below the name `before`, or from the highest name if that is NULL. With `skips`,
+-- each partition is found by its own index lookup, which avoids reading dead row versions.
+CREATE OR REPLACE FUNCTION queen.descending_page(queue integer, before text, size bigint, skips boolean)
+RETURNS SETOF queen.log_partitions LANGUAGE sql STABLE AS $$
+    WITH RECURSIVE descent AS (
+        (SELECT * FROM ((SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND $2 IS NULL ORDER BY name DESC)
+            UNION ALL (SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND name < $2 ORDER BY name DESC)) f
+         LIMIT CASE WHEN skips THEN 1 END)
+        UNION ALL
+        SELECT n.* FROM descent d CROSS JOIN LATERAL (
+            SELECT * FROM queen.log_partitions WHERE queue_id = d.queue_id AND name < d.name ORDER BY name DESC LIMIT 1) n WHERE skips)
+    SELECT * FROM descent LIMIT size
+$$;
+GRANT EXECUTE ON FUNCTION queen.descending_page TO PUBLIC;
