@@ -238,6 +238,13 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// The flags of a pop that reads from one queue.
+    pub fn of(declared: Option<bool>, stored: bool) -> Policy {
+        let mut policy = Policy::default();
+        policy.add(declared, stored);
+        policy
+    }
+
     /// Updates the flags for one group. `stored` is its conflation setting, and `declared` is what the pop asked for.
     pub fn add(&mut self, declared: Option<bool>, stored: bool) {
         self.conflation |= stored;

@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::delivery::ClaimedSpan;
+use super::request::PopRequest;
+use crate::broker::autopilot::Autopilot;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
@@ -42,6 +44,19 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Returns what a pop may take from one queue. The autopilot chooses nothing for a group with conflation.
+    pub(super) fn of(
+        request: &PopRequest,
+        autopilot: &Autopilot,
+        queue: &Queue,
+        group: &ReadyGroup,
+        conflating: bool,
+    ) -> Budget {
+        let sizes = if conflating { request.sizes } else { request.sizes_with(autopilot, queue, group) };
+        let partitions = if request.scope.partition().is_some() { 1 } else { sizes.width(conflating) };
+        Budget { messages: sizes.batch, partitions }
+    }
+
     pub fn is_spent(&self) -> bool {
         self.messages <= 0 || self.partitions <= 0
     }

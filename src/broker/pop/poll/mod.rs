@@ -21,12 +21,12 @@ use super::deliver::{Deliverer, Served};
 use super::delivery::ClaimedSpan;
 use super::limits::Budget;
 use super::meter::{count_by_queue, meter};
-use super::request::{PopRequest, Scope, Sizes};
+use super::request::{PopRequest, Scope};
 use super::response::Popped;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::activity::counters::Activity;
 use crate::broker::activity::recent_pops::PopKey;
-use crate::broker::autopilot::Autopilot;
+use crate::broker::autopilot::{Autopilot, Chosen};
 use crate::broker::catalog::groups::{GroupDirectory, Policy, Subscriber};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -95,6 +95,21 @@ impl Attempt {
     /// Waits for events of the queue instead of its messages.
     fn until(keys: Vec<WakeKey>, policy: Policy) -> Attempt {
         Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() })
+    }
+
+    /// Waiting on the consumer group instead would wake the pop for every partition that has messages.
+    fn until_resumed(queue: QueueId, group: GroupId, policy: Policy) -> Attempt {
+        Attempt::until(vec![WakeKey::Options(queue), WakeKey::Member(group)], policy)
+    }
+
+    fn until_partition_exists(scope: &Scope, queue: QueueId, group: GroupId, policy: Policy) -> Attempt {
+        let created = WakeKey::Partition(queue, scope.partition().unwrap_or_default().to_owned());
+        Attempt::until(vec![created, WakeKey::Whole(queue), WakeKey::Member(group)], policy)
+    }
+
+    /// Responds immediately, even to a long poll.
+    fn without_messages(policy: Policy) -> Attempt {
+        Attempt::Served(Popped { policy, ..Popped::default() })
     }
 }
 
@@ -257,52 +272,32 @@ impl PopPath {
             Scope::Queue(name) | Scope::Partition(name, _) => name,
         };
         let removals = self.ready.removals();
-        let queue = self.find_queue(&call.request, name, is_first).await?;
-        if is_receive_without_sqs_queue(&call.request, queue.as_ref()) {
-            return Ok(Attempt::Served(Popped::default()));
-        }
-        let Some(mut queue) = queue else {
-            call.has_missed_queue = true;
-            let policy = Policy { conflation: call.request.conflation == Some(true), conflict: false };
-            return Ok(Attempt::until(vec![WakeKey::Queue(name.clone())], policy));
+        let Some(mut queue) = self.find_queue(&call.request, name, is_first).await? else {
+            return Ok(without_queue(name.clone(), call));
         };
         let Some(row) = self.register_group(call, &queue).await? else { return Ok(Attempt::StaleCache) };
-
-        let (request, conflating, mut policy) = (&call.request, row.conflation, Policy::default());
-        policy.add(request.conflation, conflating);
+        let (request, policy) = (&call.request, Policy::of(call.request.conflation, row.conflation));
         if request.declines(policy) {
-            return Ok(Attempt::Served(Popped { policy, ..Popped::default() }));
+            return Ok(Attempt::without_messages(policy));
         }
         if queue.is_paused_for(&request.group) {
-            // Waiting on the consumer group would wake the pop for every partition that has messages.
-            return Ok(Attempt::until(vec![WakeKey::Options(queue.id), WakeKey::Member(row.id)], policy));
+            return Ok(Attempt::until_resumed(queue.id, row.id, policy));
         }
         let Some(group) = self.ready_group(call, &queue, row.id, is_first).await? else {
-            let created = WakeKey::Partition(queue.id, request.scope.partition().unwrap_or_default().to_owned());
-            return Ok(Attempt::until(vec![created, WakeKey::Whole(queue.id), WakeKey::Member(row.id)], policy));
+            return Ok(Attempt::until_partition_exists(&request.scope, queue.id, row.id, policy));
         };
-        if !request.wait && self.ready.has_peers() {
-            group.recall_deferred();
-        }
-        let is_named = request.scope.partition().is_some();
-        let again_after = (is_named && self.ready.removals() != removals).then_some(Duration::ZERO);
-        let sizes = if conflating { request.sizes } else { request.sizes_with(&self.autopilot, &queue, &group) };
-        let sizes = if is_named { Sizes { partitions: Some(1), ..sizes } } else { sizes };
-        let budget = Budget { messages: sizes.batch, partitions: sizes.width(conflating) };
-        if queue.options.min_pop_wait_time > 0 && !is_named {
-            queue = Box::pin(self.wait_for_batch(call, queue, &group, budget, conflating)).await?;
+        let again_after = self.retry_interval(request, removals);
+        let budget = Budget::of(request, &self.autopilot, &queue, &group, row.conflation);
+        if queue.options.min_pop_wait_time > 0 && request.scope.partition().is_none() {
+            queue = Box::pin(self.wait_for_batch(call, queue, &group, budget, row.conflation)).await?;
         }
 
-        let source = Source { request, queue: &queue, group: &group, conflating, shared_lease: None };
+        let source = Source { request, queue: &queue, group: &group, conflating: row.conflation, shared_lease: None };
         let claims = self.lease(source, budget, call.timeout(), handed).await?;
         let gone = claims.gone;
         Ok(match (self.deliverer.serve(request, claims).await?, gone) {
             (Served::Messages(delivery), _) => {
-                let chosen = if conflating {
-                    None
-                } else {
-                    self.autopilot.chosen(request.delegated, request.wait, (sizes.batch, sizes.width(false)), &group)
-                };
+                let chosen = self.chosen(source, budget);
                 Attempt::Served(Popped { delivery: Some(delivery), policy, chosen, unfinished: None })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
@@ -315,6 +310,20 @@ impl PopPath {
         })
     }
 
+    /// A pop of a named partition must look it up again, instead of waiting, if any partition was removed since the ready
+    /// index counted `removals`.
+    fn retry_interval(&self, request: &PopRequest, removals: u64) -> Option<Duration> {
+        (request.scope.partition().is_some() && self.ready.removals() != removals).then_some(Duration::ZERO)
+    }
+
+    /// Returns the limits that the response reports as the autopilot's choice.
+    fn chosen(&self, Source { request, group, conflating, .. }: Source<'_>, budget: Budget) -> Option<Chosen> {
+        if conflating {
+            return None;
+        }
+        self.autopilot.chosen(request.delegated, request.wait, (budget.messages, budget.partitions), group)
+    }
+
     async fn attempt_labels(&self, call: &PopCall, labels: &Labels) -> BrokerResult<Attempt> {
         let request = &call.request;
         if request.guards_start() && self.groups.subscribed_to_label(labels, &request.group).is_none() {
@@ -323,7 +332,7 @@ impl PopPath {
         let (feed, stored) = Box::pin(self.discovery.subscribe(labels, &request.group, self.wanted(request))).await?;
         let policy = feed.policy(request.conflation, stored.conflation == Some(true));
         if request.declines(policy) {
-            return Ok(Attempt::Served(Popped { policy, ..Popped::default() }));
+            return Ok(Attempt::without_messages(policy));
         }
         let mut claims = Claims::new(call.timeout());
         let (gone, higher_priority) =
@@ -343,17 +352,26 @@ impl PopPath {
         })
     }
 
-    /// Finds the queue in the cache or the database. An SQS receive neither creates a missing queue nor subscribes to it.
+    /// Finds the queue in the cache or the database.
     async fn find_queue(&self, request: &PopRequest, name: &QueueName, is_first: bool) -> BrokerResult<Option<Queue>> {
+        if request.receive.is_some() {
+            return self.find_sqs_queue(name).await;
+        }
         if let Some(queue) = self.queues.cached_named(name.borrow()) {
             return Ok(Some(queue));
-        }
-        if request.receive.is_some() {
-            return Box::pin(self.queues.find(name.borrow())).await;
         }
         // Only the first attempt may create the queue, so that a waiting pop does not re-create a deleted queue.
         let creates = is_first && request.scope.partition().is_none();
         Box::pin(self.read_queue(request, name, creates)).await
+    }
+
+    /// An SQS receive neither creates a missing queue nor subscribes to it, and treats a native queue as missing.
+    async fn find_sqs_queue(&self, name: &QueueName) -> BrokerResult<Option<Queue>> {
+        let queue = match self.queues.cached_named(name.borrow()) {
+            None => Box::pin(self.queues.find(name.borrow())).await?,
+            cached => cached,
+        };
+        Ok(queue.filter(|queue| !queue.options.ordered && queue.profile.0.is_some()))
     }
 
     /// Reads the queue from the database. If `creates` is true, it may create a missing one. Otherwise the consumer group
@@ -468,15 +486,22 @@ impl PopPath {
         group: GroupId,
         is_first: bool,
     ) -> BrokerResult<Option<Arc<ReadyGroup>>> {
-        let Some(name) = call.request.scope.partition() else { return Ok(Some(self.ready.group(queue.id, group))) };
-        let Some(partition) = Box::pin(self.partitions.find(queue.id, name)).await? else { return Ok(None) };
-        let is_last = call.is_last_poll();
-        // On an unordered queue, pops that share a state also share a statement, and never hide messages from each other.
-        Ok(Some(if is_last && queue.options.ordered {
-            ReadyGroup::private(queue.id, group, partition)
+        let state = if let Some(name) = call.request.scope.partition() {
+            let Some(partition) = Box::pin(self.partitions.find(queue.id, name)).await? else { return Ok(None) };
+            let is_last = call.is_last_poll();
+            // On an unordered queue, pops that share a state also share a statement, and never hide messages from each other.
+            if is_last && queue.options.ordered {
+                ReadyGroup::private(queue.id, group, partition)
+            } else {
+                self.ready.partition(queue.id, group, partition, is_first || is_last)
+            }
         } else {
-            self.ready.partition(queue.id, group, partition, is_first || is_last)
-        }))
+            self.ready.group(queue.id, group)
+        };
+        if !call.request.wait && self.ready.has_peers() {
+            state.recall_deferred();
+        }
+        Ok(Some(state))
     }
 
     /// Lets a long poll for more than one message wait up to `minPopWaitTime` for a full batch. Returns the queue as it
@@ -558,7 +583,12 @@ fn pop_key(request: &PopRequest) -> PopKey {
     }
 }
 
-/// Whether the pop is an SQS receive, and its queue is missing or is not an SQS queue.
-fn is_receive_without_sqs_queue(request: &PopRequest, queue: Option<&Queue>) -> bool {
-    request.receive.is_some() && queue.is_none_or(|queue| queue.options.ordered || queue.profile.0.is_none())
+/// A pop waits for a missing queue to be created. An SQS receive returns immediately.
+fn without_queue(name: QueueName, call: &mut PopCall) -> Attempt {
+    if call.request.receive.is_some() {
+        return Attempt::without_messages(Policy::default());
+    }
+    call.has_missed_queue = true;
+    let policy = Policy { conflation: call.request.conflation == Some(true), conflict: false };
+    Attempt::until(vec![WakeKey::Queue(name)], policy)
 }
