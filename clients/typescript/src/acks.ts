@@ -3,9 +3,9 @@ import { clock, sleep } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import { errorText } from "./error-text.js";
 import { DeadLetter, RetryLater, UnavailableError } from "./errors.js";
-import type { Failure } from "./job.js";
 import type { Delivery, Lane, Lease } from "./lease.js";
 import type { Postponements } from "./postponements.js";
+import type { Failure } from "./running-job.js";
 import { retryLimitOf, type Settings } from "./work-options.js";
 
 /** What became of a job that was not completed. */

@@ -4,9 +4,9 @@ import type { WorkerContext } from "./context.js";
 import { errorDetails } from "./error-text.js";
 import { DeadLetter, RetryLater } from "./errors.js";
 import { Halves } from "./halves.js";
-import { RunningJob, type Failure } from "./job.js";
 import { isLost, type Lane } from "./lease.js";
 import type { Part, Runner, Slot } from "./runner.js";
+import { RunningJob, type Failure } from "./running-job.js";
 
 const BACKOFF_MIN_MS = 10;
 const BACKOFF_MAX_MS = 1000;

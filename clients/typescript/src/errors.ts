@@ -1,6 +1,6 @@
 import { types } from "node:util";
 import { checkOptions } from "./known-options.js";
-import type { PushResult } from "./message.js";
+import type { PushFailure, PushResult } from "./push-result.js";
 import { flag } from "./values.js";
 
 /** The base class of the errors that the client throws. */
@@ -42,12 +42,6 @@ export class UnavailableError extends RegentError {
   ) {
     super(message, options);
   }
-}
-
-export interface PushFailure {
-  id: string;
-  status: "failed";
-  error: string;
 }
 
 /** Some messages may not have been stored. `results` has one entry per message. Pushing again with the same ids is safe. */

@@ -1,6 +1,6 @@
 import { RegentError } from "./errors.js";
-import type { RunningJob } from "./job.js";
 import { isRetry, type Lane } from "./lease.js";
+import type { RunningJob } from "./running-job.js";
 
 /** The calls of the handler that a batch still needs, in order. A call that throws is replaced by its halves. */
 export class Halves {

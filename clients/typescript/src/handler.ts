@@ -1,7 +1,8 @@
 // Combines the application's parser, wrapper and handler into one function.
 import { types } from "node:util";
 import { unwrapBytes } from "./bytes.js";
-import type { BatchJob, DeliveredJob, RunningJob } from "./job.js";
+import type { BatchJob, DeliveredJob } from "./job.js";
+import type { RunningJob } from "./running-job.js";
 import type { Around } from "./work-options.js";
 
 export type Handler = (jobs: RunningJob[]) => unknown;

@@ -33,12 +33,6 @@ export interface Message<T = unknown> {
   readonly key?: string;
 }
 
-export interface PushResult {
-  id: string;
-  /** A `buffered` message is on the broker's disk until the database returns. A `staged` one commits with your transaction. */
-  status: "queued" | "duplicate" | "buffered" | "staged";
-}
-
 /** The client of each message that `queue.message` has returned. */
 export const senders = new WeakMap<object, Http>();
 

@@ -1,9 +1,10 @@
 import type { Connection } from "./connection.js";
 import type { Services } from "./context.js";
-import { PushError, type PushFailure } from "./errors.js";
+import { PushError } from "./errors.js";
 import { encode } from "./json.js";
-import { createMessage, type Message, type MessageOptions, type PushResult } from "./message.js";
+import { createMessage, type Message, type MessageOptions } from "./message.js";
 import { Producer } from "./producer.js";
+import type { PushFailure, PushResult } from "./push-result.js";
 import { cancelInTransaction, pushInTransaction } from "./sql.js";
 import { Timers, timersFor, type TimerOperation } from "./timers.js";
 

@@ -3,8 +3,8 @@ import { clock } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import { errorDetails } from "./error-text.js";
 import { RegentError, RetryLater } from "./errors.js";
-import type { Failure, RunningJob } from "./job.js";
 import { isRetry, type Lane } from "./lease.js";
+import type { Failure, RunningJob } from "./running-job.js";
 
 /** A job that keeps postponing itself by 0 would otherwise run as fast as the broker can deliver it. */
 const REPEATED_DELAY_MIN_MS = 100;

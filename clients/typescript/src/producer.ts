@@ -1,7 +1,8 @@
-import { PushError, UnavailableError, type PushFailure } from "./errors.js";
+import { PushError, UnavailableError } from "./errors.js";
 import type { Http } from "./http.js";
 import { encode } from "./json.js";
-import type { Message, PushResult } from "./message.js";
+import type { Message } from "./message.js";
+import type { PushFailure, PushResult } from "./push-result.js";
 import { SharedRequests } from "./shared-requests.js";
 
 /** One call of `push` or `pushMany`. Its messages always travel in one request. */

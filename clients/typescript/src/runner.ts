@@ -5,11 +5,11 @@ import { clock, nextTurn, sleep } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import { LeaseLostError, ungroup } from "./errors.js";
 import type { Handler } from "./handler.js";
-import { RunningJob, type Failure } from "./job.js";
 import { isLost, type Lane } from "./lease.js";
 import { Outcomes } from "./outcomes.js";
 import type { Pace } from "./pace.js";
 import { Renewals } from "./renewals.js";
+import { RunningJob, type Failure } from "./running-job.js";
 import { TimeLimit } from "./time-limit.js";
 
 /** Handlers that never wait for I/O would otherwise starve acks and renewals. */

@@ -1,7 +1,7 @@
 import { clearTimeout, clock, setTimeout } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import { JobTimeoutError, RegentError } from "./errors.js";
-import type { RunningJob } from "./job.js";
+import type { RunningJob } from "./running-job.js";
 
 /** An interrupted handler gets this long to clean up before the next job starts. */
 const CLEANUP_MS = 250;
