@@ -22,6 +22,7 @@ type popped struct {
 	AcksMayWait bool        `json:"acksMayWait"`
 	Truncated   bool        `json:"truncated"`
 	Conflation  bool        `json:"conflation"`
+	Filtered    bool        `json:"filtered"`
 	Unfinished  string      `json:"unfinished"`
 }
 

@@ -13,7 +13,7 @@ var (
 	ErrUnavailable = errors.New("regent: broker unavailable")
 	// ErrUnauthorized matches a [StatusError] with the status 401 or 403.
 	ErrUnauthorized = errors.New("regent: unauthorized")
-	// ErrTooLarge matches a [StatusError] with the status 413.
+	// ErrTooLarge matches a [StatusError] with the status 413, 414 or 431.
 	ErrTooLarge = errors.New("regent: request too large")
 	// ErrClosed is returned after [Client.Close], also by the workers that it has stopped.
 	ErrClosed = errors.New("regent: client closed")
@@ -45,11 +45,27 @@ func (e *StatusError) Is(target error) bool {
 	switch e.Status {
 	case http.StatusUnauthorized, http.StatusForbidden:
 		return target == ErrUnauthorized
-	case http.StatusRequestEntityTooLarge:
+	case http.StatusRequestEntityTooLarge, http.StatusRequestURITooLong, http.StatusRequestHeaderFieldsTooLarge:
 		return target == ErrTooLarge
 	}
 	return false
 }
+
+// A MissingPermissionError reports that the token does not allow a request. It matches [ErrUnauthorized].
+type MissingPermissionError struct {
+	*StatusError
+	Permission string // such as "push:orders"
+}
+
+func (e *MissingPermissionError) Unwrap() error { return e.StatusError }
+
+// A FilterMismatchError reports that [WorkOptions.Where] differs from the filter of the group. [Queue.SetFilter] changes the latter.
+type FilterMismatchError struct {
+	*StatusError
+	Where Filter // the group's filter
+}
+
+func (e *FilterMismatchError) Unwrap() error { return e.StatusError }
 
 // A PushError reports a message that the broker could not store, or whose commit it could not confirm.
 // Push it again with the same ID.

@@ -26,6 +26,10 @@ const (
 	firstPopBytes = 2 << 20
 	minPopBytes   = 16 << 10
 	maxHeadBytes  = 64 << 10
+	// While its group has another filter, a worker polls with these delays, and repeats its error at this interval.
+	minMismatchDelay      = 250 * time.Millisecond
+	maxMismatchDelay      = 5 * time.Second
+	mismatchErrorInterval = time.Minute
 )
 
 // A poller belongs to the goroutine that has called Work.
@@ -36,6 +40,11 @@ type poller struct {
 	popBytes      int
 	arrivingSince time.Time // since when every pop has reported jobs that are on their way
 	warnedOfLimit bool
+	hasFilter     bool
+	hasPopped     bool
+
+	mismatchDelay    time.Duration
+	mismatchLoggedAt time.Time
 
 	// These describe the latest attempt to pop.
 	sentAt   time.Time
@@ -46,7 +55,12 @@ type poller struct {
 
 // poll pops until the worker stops, or has found its queue empty.
 func (w *worker) poll(queue string) error {
-	p := &poller{worker: w, path: "/api/v1/pop/queue/" + url.PathEscape(queue) + "?" + w.popQuery().Encode(), began: time.Now(), popBytes: firstPopBytes}
+	query, err := w.popQuery()
+	if err != nil {
+		return err
+	}
+	path := "/api/v1/pop/queue/" + url.PathEscape(queue) + "?" + query.Encode()
+	p := &poller{worker: w, path: path, began: time.Now(), popBytes: firstPopBytes, hasFilter: query.Has("where")}
 	for {
 		var size int
 		var wait time.Duration
@@ -63,10 +77,13 @@ func (w *worker) poll(queue string) error {
 			wait = min(wait, shortPollTime)
 		}
 		response, err := p.pop(size, wait)
+		_, isMismatch := errors.AsType[*FilterMismatchError](err)
 		switch {
 		case errors.Is(err, context.Canceled) && w.stopping.Err() != nil:
 			return nil
-		case statusOf(err) == http.StatusConflict && w.Start == "":
+		case isMismatch && p.hasPopped && !w.UntilEmpty:
+			p.awaitFilter(err)
+		case statusOf(err) == http.StatusConflict && !isMismatch && w.Start == "":
 			return fmt.Errorf("regent: a new group needs WorkOptions.Start, because it would repeat finished jobs: %w", err)
 		case err != nil:
 			return err
@@ -86,6 +103,16 @@ func (w *worker) poll(queue string) error {
 			sleep(w.stopping, emptyPopPause)
 		}
 	}
+}
+
+// awaitFilter lets an old worker outlast a deployment that has changed the filter, so that a rollback resumes it.
+func (p *poller) awaitFilter(err error) {
+	if time.Since(p.mismatchLoggedAt) > mismatchErrorInterval {
+		p.mismatchLoggedAt = time.Now()
+		p.log.Error("regent: the worker takes no jobs while its group has another filter", "error", err)
+	}
+	p.mismatchDelay = min(max(2*p.mismatchDelay, minMismatchDelay), maxMismatchDelay)
+	sleep(p.stopping, p.mismatchDelay)
 }
 
 // expectsJobs reports whether jobs are on their way into the queue, and are still worth waiting for.
@@ -118,6 +145,7 @@ func (p *poller) pop(size int, wait time.Duration) (response popped, err error) 
 	if err := p.client.do(ctx, r); err != nil {
 		return response, err
 	}
+	p.hasPopped, p.mismatchDelay = true, 0
 	p.check(response)
 	p.accept(response, size)
 	return response, nil
@@ -183,6 +211,8 @@ func (p *poller) check(response popped) {
 	case len(response.Messages) == 0:
 	case !response.RetryLimit.isPresent || p.Lease == 0 && response.LeaseSeconds == 0:
 		p.end(errors.New("regent: the broker is too old: this client needs Regent 0.8.0 or newer to run a worker"))
+	case p.hasFilter && !response.Filtered:
+		p.end(errors.New("regent: the broker ignores the worker's filter: upgrade all brokers to Regent 0.9.0 or newer before you use Where"))
 	case p.RetryLimit != nil && *p.RetryLimit != response.RetryLimit.value && !p.warnedOfLimit:
 		p.warnedOfLimit = true
 		p.log.Warn("regent: the broker is older than 0.9.0, and applies the queue's retryLimit instead of the worker's")

@@ -48,6 +48,8 @@ type QueueOptions struct {
 	CompletedRetention time.Duration
 	// Retention deletes older messages, even unfinished ones.
 	Retention time.Duration
+	// KeepLastMessage makes retention keep the newest message of each partition.
+	KeepLastMessage *bool
 	// Other holds options by the broker's names, such as "maxStoredBytes": "10GB". A value may be a [time.Duration].
 	// The broker refuses a name that it does not know.
 	Other map[string]any
@@ -81,6 +83,9 @@ func (o QueueOptions) byName() map[string]any {
 	maps.Copy(named, o.Other)
 	if o.Ordered != nil {
 		named["ordered"] = *o.Ordered
+	}
+	if o.KeepLastMessage != nil {
+		named["keepLastMessage"] = *o.KeepLastMessage
 	}
 	if o.RetryLimit != nil {
 		named["retryLimit"] = *o.RetryLimit

@@ -62,10 +62,10 @@ func (q *Queue[T]) Seek(ctx context.Context, to Position, options *SeekOptions) 
 	case to.field == "offset" && o.Partition == "":
 		return result, errors.New("regent: AtOffset needs a Partition, because each has its own offsets")
 	}
-	if err := cmp.Or(checkName(q.name), checkSegment(q.name), checkSegment(o.Group), checkSegment(o.Partition)); err != nil {
+	path, err := q.groupPath(o.Group)
+	if err := cmp.Or(err, checkSegment(o.Partition)); err != nil {
 		return result, err
 	}
-	path := "/api/v1/consumer-groups/" + url.PathEscape(cmp.Or(o.Group, defaultGroup)) + "/queues/" + url.PathEscape(q.name)
 	if o.Partition != "" {
 		path += "/partitions/" + url.PathEscape(o.Partition)
 	}
@@ -81,7 +81,13 @@ func (q *Queue[T]) Seek(ctx context.Context, to Position, options *SeekOptions) 
 	return reply.SeekResult, err
 }
 
-// checkSegment refuses a name with which a proxy that normalises paths would turn the seek into one of a whole queue, or of another.
+// groupPath is the start of the routes for one of the queue's groups.
+func (q *Queue[T]) groupPath(group string) (string, error) {
+	path := "/api/v1/consumer-groups/" + url.PathEscape(cmp.Or(group, defaultGroup)) + "/queues/" + url.PathEscape(q.name)
+	return path, cmp.Or(checkName(q.name), checkSegment(q.name), checkSegment(group))
+}
+
+// checkSegment refuses a name with which a proxy that normalises paths would send the request to a whole queue, or to another.
 func checkSegment(name string) error {
 	parts := strings.Split(name, "/")
 	if slices.Contains(parts, ".") || slices.Contains(parts, "..") || !utf8.ValidString(name) {

@@ -229,7 +229,10 @@ func (r *watchedReader) Read(buffer []byte) (int, error) {
 
 // refusal tells the broker's responses from those of a proxy, and lasting errors from transient ones.
 func refusal(name string, p purpose, response *http.Response, body []byte) error {
-	var reply struct{ Error, Code string }
+	var reply struct {
+		Error, Code, Permission string
+		Where                   Filter
+	}
 	status := response.StatusCode
 	isBrokers := json.Unmarshal(body, &reply) == nil && reply.Error != ""
 	if status == http.StatusNotFound {
@@ -240,8 +243,12 @@ func refusal(name string, p purpose, response *http.Response, body []byte) error
 	case status < 300:
 		err.Message = errForeign.Error() + ": " + err.Message
 	case status >= 500, status == http.StatusRequestTimeout, status == http.StatusTooManyRequests:
-	case status == http.StatusUnauthorized, status == http.StatusRequestEntityTooLarge:
+	case status == http.StatusUnauthorized, errors.Is(err, ErrTooLarge):
 		return err
+	case reply.Code == "missing_permission":
+		return &MissingPermissionError{err, reply.Permission}
+	case reply.Code == "filter_mismatch":
+		return &FilterMismatchError{err, reply.Where}
 	case p == forPush && status == http.StatusNotFound && !isBrokers:
 	// After a tenant's move, 421 lasts until the router has caught up.
 	case p == forWork && (!isBrokers || status == http.StatusMisdirectedRequest):

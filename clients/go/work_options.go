@@ -37,6 +37,8 @@ const (
 type WorkOptions struct {
 	// Group names the consumer group. Every group receives each message, and the workers of one group share the work.
 	Group string
+	// Where gives the group only messages with these headers, and completes the others unseen. All its workers need the same filter.
+	Where Filter
 	// Start applies to a new group.
 	Start Start
 	// Concurrency is how many calls of the handler run at a time. The default is 1.
@@ -112,7 +114,7 @@ func (o *WorkOptions) retryLimitValue() any {
 }
 
 // popQuery returns the parameters that all pops of a worker share.
-func (o *WorkOptions) popQuery() url.Values {
+func (o *WorkOptions) popQuery() (url.Values, error) {
 	query := url.Values{
 		"consumerGroup": {o.Group}, "subscriptionMode": {string(cmp.Or(o.Start, StartAll))},
 		"leaseSeconds": {fmt.Sprint(int(cmp.Or(o.Lease, defaultLease).Seconds()))}, "preferLeaseTime": {fmt.Sprint(o.Lease == 0)},
@@ -129,5 +131,9 @@ func (o *WorkOptions) popQuery() url.Values {
 	if o.UntilEmpty {
 		query.Set("reportUnfinished", "true")
 	}
-	return query
+	where, err := o.Where.encode()
+	if where != "" {
+		query.Set("where", where)
+	}
+	return query, err
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // NewClient returns a client that records its pushes instead of sending them, even those whose transaction rolls back.
-// Declare does nothing on it, and the calls that need a broker return an error.
+// Declare and SetFilter do nothing on it, and the calls that need a broker return an error.
 func NewClient(t testing.TB) *regent.Client {
 	t.Helper()
 	client, err := regent.NewClient(&regent.Config{URLs: []string{"http://regenttest.invalid"}, Token: "test", Transport: noBroker{}})

@@ -32,6 +32,8 @@ export interface QueueOptions {
   retentionEnabled?: boolean;
   completedRetentionSeconds?: Duration;
   retentionSeconds?: number | string;
+  /** Retention keeps the newest message of each partition. */
+  keepLastMessage?: boolean;
   retentionSinkHold?: string;
   retentionSinkHoldMaxSeconds?: number | string;
   maxWaitTimeSeconds?: number | string;
@@ -67,6 +69,7 @@ const QUEUE_OPTIONS = [
   "retentionEnabled",
   "completedRetentionSeconds",
   "retentionSeconds",
+  "keepLastMessage",
   "retentionSinkHold",
   "retentionSinkHoldMaxSeconds",
   "maxWaitTimeSeconds",

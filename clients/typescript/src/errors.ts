@@ -15,6 +15,8 @@ export class RequestError extends RegentError {
   constructor(
     message: string,
     readonly status: number,
+    /** The broker's error code, if it sent one. */
+    readonly code?: string,
   ) {
     super(message);
   }
@@ -25,7 +27,32 @@ export class AuthError extends RequestError {
   override name = "AuthError";
 }
 
-/** The request body is too large (413). */
+/** The token lacks `permission`, such as `push:orders` (403). */
+export class MissingPermissionError extends AuthError {
+  override name = "MissingPermissionError";
+
+  constructor(
+    message: string,
+    readonly permission: string,
+  ) {
+    super(message, 403, "missing_permission");
+  }
+}
+
+/** A worker's `where` differs from the filter of its group (409). `queue.setFilter` changes the latter. */
+export class FilterMismatchError extends RequestError {
+  override name = "FilterMismatchError";
+
+  constructor(
+    message: string,
+    /** The group's filter, or null if it has none. */
+    readonly where: Record<string, string | string[]> | null,
+  ) {
+    super(message, 409, "filter_mismatch");
+  }
+}
+
+/** The request's body (413), URL (414) or headers (431) are too large. */
 export class TooLargeError extends RequestError {
   override name = "TooLargeError";
 }

@@ -3,6 +3,7 @@ export type { ClientOptions } from "./client.js";
 export type { Connection } from "./connection.js";
 export type { Duration, QueueOptions } from "./declare.js";
 export * from "./errors.js";
+export type { Filter } from "./filter.js";
 export type { BatchJob, DeliveredJob, Job } from "./job.js";
 export type { Message, MessageOptions } from "./message.js";
 export type { PushFailure, PushResult } from "./push-result.js";

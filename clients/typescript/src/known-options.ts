@@ -15,6 +15,7 @@ const OTHER_NAMES: Record<string, string[]> = {
   timeZone: ["tz"],
   url: ["host", "port", "baseurl", "endpoint", "connection"],
   group: ["consumergroup"],
+  where: ["filter", "filters", "match", "subjects"],
   size: ["batch", "batchsize"],
   signal: ["stop", "abortsignal"],
   retryLimit: ["attempts", "maxattempts", "retries", "maxretries"],

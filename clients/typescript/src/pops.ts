@@ -1,12 +1,12 @@
-import { clock } from "./clock.js";
+import { clock, sleep } from "./clock.js";
 import type { WorkerContext } from "./context.js";
 import type { Finding } from "./drain.js";
-import { RegentError, RequestError } from "./errors.js";
+import { FilterMismatchError, RegentError, RequestError } from "./errors.js";
 import { Lease, type Delivery, type Lane } from "./lease.js";
 import { Link } from "./link.js";
 import type { Renewals } from "./renewals.js";
 import { field } from "./responses.js";
-import { retryLimitOf } from "./work-options.js";
+import { retryLimitOf, type Settings } from "./work-options.js";
 
 export const POLL_MS = 20_000;
 /** With `untilEmpty`, a pop still waits briefly, because a push from SQL needs a moment to reach its queue. */
@@ -16,6 +16,11 @@ const LOGGED_QUEUES_MAX = 10_000;
 /** While a higher priority waits, lower ones get one in this many slots. */
 const SLOTS_PER_LOW_PRIORITY_SLOT = 5;
 const TOO_OLD = "the broker is too old: this client needs Regent 0.8.0 or newer to run a worker";
+const IGNORES_FILTER = "the broker ignores the worker's filter: upgrade all brokers to Regent 0.9.0 or newer before you use where";
+/** While its group has another filter, a worker polls with these delays, and repeats its error at this interval. */
+const MISMATCH_DELAY_MIN_MS = 250;
+const MISMATCH_DELAY_MAX_MS = 5000;
+const MISMATCH_ERROR_MS = 60_000;
 
 /** A retry limit of null means none. A message has its own only where that differs from the response's. */
 interface Popped {
@@ -23,6 +28,7 @@ interface Popped {
   messages: (Omit<Delivery, "retryLimit"> & { retryLimit?: number | null })[];
   ordered: boolean;
   conflation?: boolean;
+  filtered?: boolean;
   /** Only if the pop has left the choice to the queue. */
   leaseSeconds?: number;
   truncated?: boolean;
@@ -56,12 +62,14 @@ export class Pops {
   #takenAhead: Lease | undefined;
   /** Since when every pop has reported jobs that are on their way. */
   #arrivingSince = Infinity;
+  #hasPopped = false;
+  #mismatchLoggedAt = -Infinity;
 
   constructor(
     private readonly worker: WorkerContext,
     renewals: Renewals,
   ) {
-    const { source, group, start, leaseSeconds, maxDeliveries, isSet, untilEmpty, newestOnly } = worker.settings;
+    const { source, group, where, start, leaseSeconds, maxDeliveries, isSet, untilEmpty, newestOnly } = worker.settings;
     const retryLimit = retryLimitOf(worker.settings);
     this.#waitMs = untilEmpty ? SHORT_POLL_MS : POLL_MS;
     this.#link = new Link(leaseSeconds, (lease) => renewals.add(lease));
@@ -73,18 +81,29 @@ export class Pops {
       `fallbackMaxDeliveries=${maxDeliveries}${isSet.maxDeliveries ? `&deliveryLimit=${maxDeliveries}` : ""}`,
       `wait=true&timeout=${this.#waitMs}${untilEmpty ? "&reportUnfinished=true" : ""}`,
     ];
+    if (where) query.push(`where=${encodeURIComponent(where)}`);
     const name = encodeURIComponent(source.name);
     this.#path = `/api/v1/pop${source.kind === "queue" ? `/queue/${name}?` : `?namespace=${name}&`}${query.join("&")}`;
   }
 
   async next(batch: number, held: Iterable<Lane>, signal: AbortSignal): Promise<Pop | undefined> {
-    try {
-      return await this.#pop(batch, held, signal);
-    } catch (error) {
-      const isGuard = error instanceof RequestError && error.status === 409 && !this.worker.settings.start;
-      throw isGuard ? new RequestError(`the worker's new group needs the option start: ${error.message}`, error.status) : error;
-    } finally {
-      this.#link.end();
+    const { http, settings } = this.worker;
+    for (let mismatches = 0; ; mismatches++) {
+      try {
+        return await this.#pop(batch, held, signal);
+      } catch (error) {
+        if (!(error instanceof FilterMismatchError)) throw explained(error, settings);
+        // An old worker outlasts a deployment that has changed the filter, so that a rollback resumes it.
+        if (!this.#hasPopped || settings.untilEmpty) throw error;
+        if (clock.now() - this.#mismatchLoggedAt > MISMATCH_ERROR_MS) {
+          this.#mismatchLoggedAt = clock.now();
+          http.log.error(`the worker takes no jobs while its group has another filter: ${error.message}`);
+        }
+      } finally {
+        this.#link.end();
+      }
+      await sleep(Math.min(MISMATCH_DELAY_MIN_MS * 2 ** mismatches, MISMATCH_DELAY_MAX_MS), undefined, { signal });
+      if (this.worker.stopping) return undefined;
     }
   }
 
@@ -98,6 +117,7 @@ export class Pops {
     const age = () => (settings.start ? "" : `&workerAgeMs=${Math.ceil(clock.now() - this.#startedAt)}`);
     const path = () => this.#path + this.#link.begin(batch) + share + age();
     const popped = await http.send<Popped | undefined>("GET", path, undefined, options);
+    this.#hasPopped = true;
     if (popped) this.#checkConflation(popped);
     this.finding = this.#findingOf(popped);
     if (!popped?.messages.length) return undefined;
@@ -116,6 +136,8 @@ export class Pops {
     if (popped.retryLimit === undefined || (!settings.isSet.leaseSeconds && popped.leaseSeconds === undefined)) {
       // The error stops the worker, which then hands these jobs back.
       this.worker.report(new RegentError(TOO_OLD));
+    } else if (settings.where && !popped.filtered) {
+      this.worker.report(new RegentError(IGNORES_FILTER));
     } else if (settings.retryLimit !== undefined && settings.retryLimit !== (popped.retryLimit ?? Infinity)) {
       http.log.warnOnce("the broker ignores the worker's retryLimit, which needs Regent 0.9.0 or newer");
     }
@@ -158,17 +180,22 @@ export class Pops {
   #checkConflation({ conflation = false, messages }: Popped): void {
     const { http, settings } = this.worker;
     const { source, group, newestOnly } = settings;
-    const where = `${source.kind} ${source.name}`;
+    const place = `${source.kind} ${source.name}`;
     if (conflation !== Boolean(newestOnly)) {
-      const problem = `the first pop of group ${group} on ${where} has fixed newestOnly as ${conflation}`;
+      const problem = `the first pop of group ${group} on ${place} has fixed newestOnly as ${conflation}`;
       const keep = source.kind === "queue" ? "pass newestOnly: true" : "serve that queue alone with newestOnly: true";
       const remedies = conflation ? `${keep} to keep skipping jobs, or use a new group to run them all` : "remove it, or use a new group";
       this.worker.report(new RequestError(`${problem}; ${remedies}`, 409));
     }
     if (conflation && messages.some(({ partition, skipped }) => skipped && partition === "Default")) {
-      http.log.warnOnce(`newestOnly skipped jobs of ${where} in the partition Default, which all jobs without a partition share`);
+      http.log.warnOnce(`newestOnly skipped jobs of ${place} in the partition Default, which all jobs without a partition share`);
     }
   }
+}
+
+function explained(error: unknown, { start }: Settings): unknown {
+  const isGuard = error instanceof RequestError && error.status === 409 && !start;
+  return isGuard ? new RequestError(`the worker's new group needs the option start: ${error.message}`, error.status, error.code) : error;
 }
 
 function isPopped(body: unknown): boolean {

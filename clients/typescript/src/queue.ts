@@ -1,6 +1,7 @@
 import type { Connection } from "./connection.js";
 import type { Services } from "./context.js";
 import { declaration, declareQueue, type QueueOptions } from "./declare.js";
+import { filterText, storeFilter, type Filter } from "./filter.js";
 import type { Parse } from "./handler.js";
 import { checkOptions, type NoOptions } from "./known-options.js";
 import { contentToSend, keyText, MESSAGE_OPTIONS, senders, type Message, type MessageOptions } from "./message.js";
@@ -10,6 +11,7 @@ import { JobSource } from "./source.js";
 import { lookUp, type JobStatus } from "./status.js";
 import { timerPayload } from "./timers.js";
 import { optionalText, text, type Name } from "./values.js";
+import { groupName } from "./work-options.js";
 
 export interface PushOptions {
   /** Pushes in this connection's transaction instead of over HTTP. */
@@ -41,6 +43,17 @@ export class Queue<T = unknown, Pushed = T> extends JobSource<T> {
   async declare(options: QueueOptions = {}): Promise<void> {
     const declared = declaration(options);
     if (!this.outbox.recorder) await declareQueue(this.services.http, this.name, declared);
+  }
+
+  /**
+   * Changes the filter of a group from now on, or removes it with null. Running workers with another `where` then take no more jobs.
+   * Returns whether it has changed, and false if the group does not exist yet.
+   */
+  async setFilter(group: string, where: Filter | null, options: NoOptions = {}): Promise<boolean> {
+    checkOptions("setFilter", options, []);
+    if (where === undefined) throw new TypeError("setFilter needs a group and its filter, or null to remove the filter");
+    const [name, filter] = [groupName(group), filterText(where)];
+    return this.outbox.recorder ? false : storeFilter(this.services.http, this.name, name, filter);
   }
 
   /** Prepares a message for `job.ackAndPush`. */

@@ -1,5 +1,5 @@
 // Tells the broker's responses from those of a proxy, and refusals from trouble that passes.
-import { AuthError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
+import { AuthError, FilterMismatchError, MissingPermissionError, RequestError, TooLargeError, UnavailableError } from "./errors.js";
 import { decode } from "./json.js";
 
 export interface Reply {
@@ -20,6 +20,7 @@ export interface Expectation {
 const PROXY_RETRY_AFTER_MAX_MS = 5000;
 /** A gateway's JSON can look like the broker's. */
 const WORKER_RETRY_AFTER_MAX_MS = 60_000;
+const TOO_LARGE = [413, 414, 431];
 
 export function hasField(name: string): (body: unknown) => boolean {
   return (body) => field(body, name) !== undefined;
@@ -36,9 +37,10 @@ export function readResponse(request: string, reply: Reply, { purpose, accepts }
   if (status < 300 && (accepts?.(body) ?? true)) return body;
 
   const message = `${request}: HTTP ${status}${status < 300 ? ", but not from a broker" : ""}: ${reply.text.slice(0, 1000)}`;
-  const fromBroker = status === 404 ? field(body, "code") === "no_such_route" : typeof field(body, "error") === "string";
-  if (status === 401) throw new AuthError(message, status);
-  if (status === 413) throw new TooLargeError(message, status);
+  const code = textIn(body, "code");
+  const fromBroker = status === 404 ? code === "no_such_route" || code === "no_such_group" : textIn(body, "error") !== undefined;
+  if (status === 401) throw new AuthError(message, status, code);
+  if (TOO_LARGE.includes(status)) throw new TooLargeError(message, status, code);
   const passes = status < 300 || status >= 500 || status === 408 || status === 429 || (status === 404 && accepts && !fromBroker);
   // After a tenant's move, 421 lasts until the router has caught up.
   if (passes || (purpose === "work" && (status === 421 || !fromBroker))) {
@@ -46,8 +48,14 @@ export function readResponse(request: string, reply: Reply, { purpose, accepts }
     const askedMs = 1000 * Math.max(Number(reply.retryAfter) || 0, 0);
     throw new UnavailableError(message, status, purpose === "work" ? Math.min(askedMs, workerLimit) : askedMs);
   }
-  if (status === 403) throw new AuthError(message, status);
-  throw new RequestError(message, status);
+  if (code === "missing_permission") throw new MissingPermissionError(message, textIn(body, "permission") ?? "");
+  if (code === "filter_mismatch") throw new FilterMismatchError(message, (field(body, "where") ?? null) as FilterMismatchError["where"]);
+  throw new (status === 403 ? AuthError : RequestError)(message, status, code);
+}
+
+function textIn(body: unknown, name: string): string | undefined {
+  const value = field(body, name);
+  return typeof value === "string" ? value : undefined;
 }
 
 function parse({ text, contentType }: Reply, parseJson: (text: string) => unknown): unknown {

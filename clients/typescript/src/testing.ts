@@ -67,7 +67,7 @@ export function makeJob<T>(data: T, fields: Partial<Omit<DeliveredJob, "data" | 
 
 /**
  * Records the client's pushes and cancellations instead of sending them, even if their transaction rolls back.
- * `declare`, `schedule` and `unschedule` do nothing meanwhile.
+ * `declare`, `setFilter`, `schedule` and `unschedule` do nothing meanwhile.
  */
 export function capturePushes(regent: Regent): Capture {
   const outbox = outboxes.get(regent);

@@ -1,3 +1,4 @@
+import { filterText, type Filter } from "./filter.js";
 import type { BatchJob, DeliveredJob } from "./job.js";
 import { flag } from "./values.js";
 
@@ -7,6 +8,8 @@ export type Around<Work = DeliveredJob> = (work: Work, run: () => Promise<void>)
 interface CommonOptions {
   /** Every group receives each message once. Default: the queue's default group. */
   group?: string;
+  /** The group receives only messages with these headers, and completes the others unseen. All its workers need the same filter. */
+  where?: Filter | null;
   /** How many calls of the handler run at a time. Default: 1. */
   concurrency?: number;
   /** Whether a new group receives the messages that already exist. Default: `all`, but required if an older group has finished jobs. */
@@ -65,8 +68,10 @@ export interface SourceName {
 type WithoutDefault = "start" | "timeoutSeconds" | "retryLimit" | "newestOnly" | "signal";
 
 /** Checked options, with their defaults. */
-export interface Settings extends Required<Omit<CommonOptions, WithoutDefault>>, Pick<CommonOptions, WithoutDefault> {
+export interface Settings extends Required<Omit<CommonOptions, WithoutDefault | "where">>, Pick<CommonOptions, WithoutDefault> {
   source: SourceName;
+  /** The filter as JSON. */
+  where: string | undefined;
   /** Whether the application has set these options. A default gives way to an option that was set on the queue. */
   isSet: Record<"leaseSeconds" | "retryDelaysMs" | "maxDeliveries", boolean>;
   batch?: BatchLimits;
@@ -74,6 +79,7 @@ export interface Settings extends Required<Omit<CommonOptions, WithoutDefault>>,
 
 export const WORK_OPTIONS = [
   "group",
+  "where",
   "concurrency",
   "start",
   "leaseSeconds",
@@ -101,10 +107,9 @@ const RETRY_DELAYS_MS = Array.from({ length: 10 }, (_, failures) => Math.min(200
 export function workSettings(source: SourceName, options: CommonOptions): Settings {
   const { timeoutSeconds, retryLimit, signal } = options;
   const newestOnly = flag("newestOnly", options.newestOnly);
-  const group = options.group === "" ? DEFAULT_GROUP : (options.group ?? DEFAULT_GROUP);
+  const group = groupName(options.group);
   const start = options.start ?? undefined;
   const delays = options.retryDelaysMs ?? RETRY_DELAYS_MS;
-  if (typeof group !== "string") throw new TypeError(`group must be a string, not a value of the type ${typeof group}`);
   if (![undefined, "all", "new"].includes(start)) throw new RangeError(`start must be "all" or "new", not ${start}`);
   if (start === "new" && group === DEFAULT_GROUP) throw new TypeError('start: "new" needs a named group');
   if (newestOnly && source.kind === "namespace") throw new TypeError("newestOnly needs a single queue, not a namespace");
@@ -113,6 +118,7 @@ export function workSettings(source: SourceName, options: CommonOptions): Settin
   return {
     source,
     group,
+    where: filterText(options.where),
     start,
     concurrency: integer("concurrency", options.concurrency ?? 1, 1),
     leaseSeconds: integer("leaseSeconds", options.leaseSeconds ?? 30, 1),
@@ -130,6 +136,11 @@ export function workSettings(source: SourceName, options: CommonOptions): Settin
       maxDeliveries: options.maxDeliveries != null,
     },
   };
+}
+
+export function groupName(given: string | null | undefined): string {
+  if (given != null && typeof given !== "string") throw new TypeError(`group must be a string, not a value of the type ${typeof given}`);
+  return given || DEFAULT_GROUP;
 }
 
 export function batchSettings(source: SourceName, options: CommonOptions & Partial<BatchLimits>): Settings {

@@ -5,6 +5,8 @@ from ._blocking.client import Namespace, Queue, Regent, Worker
 from ._errors import (
     AuthError,
     DeadLetter,
+    FilterMismatchError,
+    MissingPermissionError,
     PushError,
     RegentError,
     RequestError,
@@ -13,6 +15,7 @@ from ._errors import (
     TransactionError,
     UnavailableError,
 )
+from ._filter import Filter
 from ._job import AsyncJob, Job
 from ._message import Message, PushResult
 from ._status import GroupStatus, JobStatus
@@ -25,10 +28,13 @@ __all__ = [
     "AsyncWorker",
     "AuthError",
     "DeadLetter",
+    "Filter",
+    "FilterMismatchError",
     "GroupStatus",
     "Job",
     "JobStatus",
     "Message",
+    "MissingPermissionError",
     "Namespace",
     "PushError",
     "PushResult",

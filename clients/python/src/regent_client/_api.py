@@ -17,7 +17,16 @@ from urllib.parse import quote
 from ._address import Broker
 from ._clock import monotonic
 from ._destination import destination
-from ._errors import AuthError, RegentError, RequestError, TokenError, TooLargeError, UnavailableError
+from ._errors import (
+    AuthError,
+    FilterMismatchError,
+    MissingPermissionError,
+    RegentError,
+    RequestError,
+    TokenError,
+    TooLargeError,
+    UnavailableError,
+)
 from ._log import log
 from ._message import T
 from ._values import switch
@@ -29,6 +38,7 @@ WORKER_DELAY_MAX = 60
 LEASED_DELAY_MAX = 5
 # Neither sockets nor aiohttp accept an infinite timeout.
 ATTEMPT_MAX = 24 * 3600
+TOO_LARGE = (413, 414, 431)
 
 
 class Request(NamedTuple):
@@ -221,17 +231,26 @@ def _interpret(request: Request, response: Response | Exception | None, read: Ca
 
 
 def _error_for(response: Response, message: str, may_pass: bool) -> RegentError:
-    status = response.status
-    if status >= 500 or status in (408, 429) or (may_pass and not _is_lasting(response)):
+    status, body = response.status, _error_body(response)
+    if status >= 500 or status in (408, 429) or (may_pass and not _is_lasting(status, body)):
         return UnavailableError(message, status, int(response.retry_after) if response.retry_after.isdecimal() else 0)
-    return {401: AuthError, 403: AuthError, 413: TooLargeError}.get(status, RequestError)(message, status)
+    code = body.get("code")
+    if code == "missing_permission":
+        return MissingPermissionError(message, body.get("permission", ""))
+    if code == "filter_mismatch":
+        return FilterMismatchError(message, body.get("where"))
+    kind = AuthError if status in (401, 403) else TooLargeError if status in TOO_LARGE else RequestError
+    return kind(message, status, code)
 
 
-def _is_lasting(response: Response) -> bool:
+def _error_body(response: Response) -> dict[str, Any]:
+    """It is empty unless the response has the form of the broker's errors."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(body := json.loads(response.text), dict) and isinstance(body.get("error"), str):
+            return body
+    return {}
+
+
+def _is_lasting(status: int, body: Mapping[str, Any]) -> bool:
     """Whether waiting cannot cure a refusal. A proxy's own page goes away, and a router follows a tenant that has moved."""
-    if response.status in (401, 407, 413):
-        return True
-    with suppress(ValueError, LookupError, TypeError):
-        body = json.loads(response.text)
-        return isinstance(body["error"], str) and (response.status in (400, 403, 409) or body["code"] == "no_such_route")
-    return False
+    return status in (401, 407, *TOO_LARGE) or (bool(body) and status in (400, 403, 409)) or body.get("code") == "no_such_route"

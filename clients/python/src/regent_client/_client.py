@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 from ._api import Api, Steps, read_any, read_object
 from ._codec import Codec, Dump, Parse
+from ._filter import Filter, filter_text, store_filter
 from ._json import Json, encode
 from ._known_options import check_options
 from ._log import log
@@ -15,7 +16,7 @@ from ._queue_options import declaration
 from ._receipts import Receipts
 from ._tenant import ClientTenant
 from ._values import Name, plain, switch
-from ._work.options import Plan, Source, SourceKind
+from ._work.options import DEFAULT_GROUP, Plan, Source, SourceKind
 
 PUSH_OPTIONS = (*MessageOptions.__annotations__, "connection")
 
@@ -133,6 +134,14 @@ class BaseQueue(BaseSource[T]):
         # The broker warns about options that defeat each other.
         for warning in result.get("warnings", ()):
             log.warning("queue %s: %s", self.name, warning)
+
+    def _set_filter(self, group: str | None, where: Filter | None) -> Steps[bool]:
+        if not isinstance(name := plain(group), str | None):
+            raise TypeError(f"group must be a string, not {group!r}")
+        text = filter_text(where)
+        if self._client._capture is not None:
+            return False
+        return (yield from store_filter(self._client._api, self.name, name or DEFAULT_GROUP, text))
 
     def _schedule(self, name: Name, cron: str, data: T, *, time_zone: str = "UTC", **options: Any) -> list[Json]:
         """The timer operations to send."""

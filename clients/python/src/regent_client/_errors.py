@@ -1,4 +1,4 @@
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import TypeVar
 
@@ -14,19 +14,35 @@ class RegentError(Exception):
 
 
 class RequestError(RegentError):
-    """The broker refused a request, and would refuse it again."""
+    """The broker refused a request, and would refuse it again. `code` is the broker's error code, if it sent one."""
 
-    def __init__(self, message: str, status: int = 400) -> None:
+    def __init__(self, message: str, status: int = 400, code: str | None = None) -> None:
         super().__init__(message)
-        self.status = status
+        self.status, self.code = status, code
 
 
 class AuthError(RequestError):
     """The token is missing, invalid or not allowed to make the request (401 or 403)."""
 
 
+class MissingPermissionError(AuthError):
+    """The token lacks `permission`, such as `push:orders` (403)."""
+
+    def __init__(self, message: str, permission: str = "") -> None:
+        super().__init__(message, 403, "missing_permission")
+        self.permission = permission
+
+
+class FilterMismatchError(RequestError):
+    """A worker's filter differs from `where`, which is that of its group (409). `queue.set_filter` changes the latter."""
+
+    def __init__(self, message: str, where: Mapping[str, str | Sequence[str]] | None = None) -> None:
+        super().__init__(message, 409, "filter_mismatch")
+        self.where = where
+
+
 class TooLargeError(RequestError):
-    """The request body is too large (413)."""
+    """The request's body (413), URL (414) or headers (431) are too large."""
 
 
 class UnavailableError(RegentError):

@@ -15,6 +15,7 @@ OTHER_NAMES = {
     "url": ("host", "port", "baseurl", "broker"),
     "ssl_context": ("ca", "cafile", "ssl", "verify"),
     "group": ("consumergroup",),
+    "where": ("filter", "filters", "match", "subjects"),
     "size": ("batch", "batchsize"),
     "timeout_seconds": ("timelimit", "timeout"),
     "retry_limit": ("attempts", "maxattempts", "retries", "maxretries"),

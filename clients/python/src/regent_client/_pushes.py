@@ -194,8 +194,8 @@ def send_batch(api: Api, batch: list[Call]) -> Steps[None]:
         yield from _send(api, batch)
     except Exception as error:
         batch = _unfinished(batch)
-        # A single timer can also cause a 403, for example by being too far ahead.
-        if len(batch) > 1 and isinstance(error, RequestError) and error.status in ((400, 403, 413) if batch[0].names else (400, 413)):
+        # A single call can also cause a 403, with a message for another queue or a timer that is too far ahead.
+        if len(batch) > 1 and isinstance(error, RequestError) and error.status in (400, 403, 413):
             # Nothing was stored. Halving finds the calls that caused the error, so that only those fail.
             first, second = batch[: len(batch) // 2], batch[len(batch) // 2 :]
             yield from send_batch(api, first)

@@ -42,6 +42,8 @@ class QueueOptions(TypedDict, total=False):
     """A new or changed period turns it on, unless you pass it."""
     retention_seconds: Duration
     completed_retention_seconds: Duration
+    keep_last_message: bool
+    """Retention keeps the newest message of each partition."""
     retention_sink_hold: str
     retention_sink_hold_max_seconds: Duration
     max_wait_time_seconds: Duration

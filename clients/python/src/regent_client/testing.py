@@ -63,7 +63,7 @@ class Pushes(list[Pushed]):
 def capture_pushes(regent: BaseRegent) -> Iterator[Pushes]:
     """Records the client's pushes and cancellations instead of sending them, even if their transaction rolls back.
 
-    `declare` and `schedule` do nothing meanwhile.
+    `declare`, `set_filter` and `schedule` do nothing meanwhile.
     """
     pushes, previous = Pushes(), regent._capture
     regent._capture = pushes

@@ -10,6 +10,7 @@ from .._batch_ack import ack_batch
 from .._client import BaseQueue, BaseRegent, BaseSource, ClientOptions, ScheduleOptions
 from .._clock import monotonic
 from .._codec import Dump, Parse
+from .._filter import Filter
 from .._job import Job
 from .._json import Json
 from .._message import Message, MessageOptions, PushResult, T, key_of, timers
@@ -146,6 +147,13 @@ class Queue(BaseQueue[T], Source[T]):
     def declare(self, **options: Unpack[QueueOptions]) -> None:
         """Creates the queue if necessary, and sets options such as `ordered=False, retry_delay="5s"`. The others keep their values."""
         self._client._transport.run(self._declare(options))
+
+    def set_filter(self, group: str | None, where: Filter | None) -> bool:
+        """Changes the filter of a group from now on, or removes it with None. Running workers with another one then take no more jobs.
+
+        Returns whether it has changed, and false if the group does not exist yet.
+        """
+        return self._client._transport.run(self._set_filter(group, where))
 
     def push(self, data: T, *, connection: object = None, **options: Unpack[MessageOptions]) -> PushResult:
         """Pushes one message, in the transaction of `connection` if there is one. Concurrent pushes share a request."""

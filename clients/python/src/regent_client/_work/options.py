@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any, Literal, NamedTuple, Self, TypedDict
 
 from .._codec import Codec
+from .._filter import Filter, filter_text
 from .._json import Json
 from .._known_options import check_options
 from .._message import milliseconds
@@ -37,6 +38,8 @@ class Source(NamedTuple):
 class WorkOptions(TypedDict, total=False):
     group: str | None
     """Every group receives each message once. Default: the queue's default group."""
+    where: Filter | None
+    """The group receives only messages with these headers, and completes the others unseen. All its workers need the same filter."""
     concurrency: int
     """How many handlers run at a time. Default: 1."""
     start: Literal["all", "new"]
@@ -85,6 +88,8 @@ class Plan:
     wait: float = 0
     halve: bool = True
     group: str = DEFAULT_GROUP
+    # The filter as JSON.
+    where: str | None = None
     concurrency: int = 1
     start: str | None = None
     lease_seconds: int = 30
@@ -113,6 +118,7 @@ class Plan:
                 given[name] = int(value)
         if isinstance(given.get("wait"), timedelta):
             given["wait"] = given["wait"].total_seconds()
+        given["where"] = filter_text(given.get("where"))
         given["prefers_lease_time"] = "lease_seconds" not in given
         return cls(source, codec, handler, is_batch, given.pop("size", 100 if is_batch else 1), **given)
 

@@ -5,7 +5,7 @@ from urllib.parse import quote, urlencode
 
 from .._api import Api, Response, Steps
 from .._clock import monotonic
-from .._errors import RegentError, RequestError
+from .._errors import FilterMismatchError, RegentError, RequestError
 from .._json import Json, decode_pop
 from .._log import log
 from .lease import Lane, Lease
@@ -19,6 +19,9 @@ DELIVERIES_DEFAULT = 5
 LOGGED_QUEUES_MAX = 10_000
 # While a higher priority waits, lower ones get one in this many slots.
 SLOTS_PER_LOW_PRIORITY_SLOT = 5
+# While its group has another filter, a worker polls with these delays, and repeats its error at this interval.
+MISMATCH_DELAY_MIN, MISMATCH_DELAY_MAX = 0.25, 5.0
+MISMATCH_ERROR_SECONDS = 60
 # What a pop has found out about the group's jobs: none is left, some are on their way, or others are unfinished.
 Finding = Literal["empty", "arriving", "pending"]
 
@@ -42,8 +45,8 @@ class Pops:
         }
         switches = {"guardStart": not plan.start, "preferLeaseTime": plan.prefers_lease_time, "reportUnfinished": plan.until_empty}
         query |= {name: "true" for name, is_on in switches.items() if is_on}
-        limits = {"deliveryLimit": plan.max_deliveries, "retryLimit": plan.sent_retry_limit}
-        query |= {name: limit for name, limit in limits.items() if limit is not None}
+        optional = {"deliveryLimit": plan.max_deliveries, "retryLimit": plan.sent_retry_limit, "where": plan.where}
+        query |= {name: value for name, value in optional.items() if value is not None}
         name = quote(plan.source.name, safe="")
         route = f"/queue/{name}?" if plan.source.kind == "queue" else f"?namespace={name}&"
         self._path = f"/api/v1/pop{route}{urlencode(query, quote_via=quote)}&wait=true&details=true"
@@ -54,6 +57,7 @@ class Pops:
         self.finding: Finding = "pending"
         # When the latest pop began, and since when every pop has reported jobs that are on their way.
         self._sent_at, self._arriving_since = 0.0, math.inf
+        self._has_popped, self._mismatch_logged_at = False, -math.inf
         self._warned: set[str] = set()
         self._logged_queues: set[str] = set()
 
@@ -69,13 +73,26 @@ class Pops:
         # A test or a cron container must not hang in an outage.
         total = self._api.timeout if self._plan.until_empty else math.inf
         attempt = self.seconds + min(total / 2, 10)
-        try:
-            return (yield from self._api.send("GET", path, None, _read, "work", total=total, attempt=attempt, on_data=self.link.on_data))
-        except RequestError as error:
-            if error.status != 409 or self._plan.start:
-                raise
-            starts = "start='all'" if self._plan.group == DEFAULT_GROUP else "start='all' or start='new'"
-            raise RequestError(f"{error}. To create this group, give its worker the option {starts}", 409) from None
+        on_data, delay = self.link.on_data, MISMATCH_DELAY_MIN
+        while True:
+            try:
+                popped = yield from self._api.send("GET", path, None, _read, "work", total=total, attempt=attempt, on_data=on_data)
+                self._has_popped = True
+                return popped
+            except FilterMismatchError as error:
+                # An old worker outlasts a deployment that has changed the filter, so that a rollback resumes it.
+                if not self._has_popped or self._plan.until_empty:
+                    raise
+                if monotonic() - self._mismatch_logged_at > MISMATCH_ERROR_SECONDS:
+                    self._mismatch_logged_at = monotonic()
+                    log.error("the worker takes no jobs while its group has another filter: %s", error)
+            except RequestError as error:
+                if error.status != 409 or self._plan.start:
+                    raise
+                starts = "start='all'" if self._plan.group == DEFAULT_GROUP else "start='all' or start='new'"
+                raise RequestError(f"{error}. To create this group, give its worker the option {starts}", 409, error.code) from None
+            yield delay
+            delay = min(2 * delay, MISMATCH_DELAY_MAX)
 
     def note_priority(self, lease: Lease, popped: Json) -> None:
         lease.priority = popped.get("priority", 0)
@@ -101,6 +118,8 @@ class Pops:
         if messages and ("retryLimit" not in popped or (plan.prefers_lease_time and "leaseSeconds" not in popped)):
             # The worker still hands these jobs back, so the code for that must not rely on their details.
             return RegentError("the broker is too old: this client needs Regent 0.8.0 or newer to run a worker")
+        if messages and plan.where and not popped.get("filtered"):
+            return RegentError("the broker ignores the worker's filter: upgrade all brokers to Regent 0.9.0 or newer before you use where")
         if messages and plan.retry_limit is not None and messages[0]["retryLimit"] != plan.retry_limit:
             self._warn_once("the broker ignores the worker's retry_limit, which needs Regent 0.9.0 or newer")
         if plan.source.kind == "namespace":

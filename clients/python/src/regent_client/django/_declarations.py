@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from .. import AuthError, Job, RegentError, RequestError
+from .. import AuthError, Job, MissingPermissionError, RegentError, RequestError
 from .backend import RegentBackend
 
 CHECK_SECONDS = 10
@@ -104,11 +104,14 @@ class Declarations:
         try:
             queue.declare(**options)
         except RequestError as error:
-            if error.status != 409:
+            # A token that may only consume can serve a queue for which the settings ask nothing.
+            if error.status != 409 and (self._given[name] or not isinstance(error, MissingPermissionError)):
                 raise
             if name not in self._refusing:
-                # Only a worker can empty the queue, so it must start. An ordered queue would refuse the limits per partition.
-                queue.declare(**{key: value for key, value in options.items() if key != "ordered" and not key.endswith("_per_partition")})
+                if error.status == 409:
+                    # Only a worker can empty the queue, so it must start. An ordered queue would refuse the limits per partition.
+                    others = {key: value for key, value in options.items() if key != "ordered" and not key.endswith("_per_partition")}
+                    queue.declare(**others)
                 self._refusing.add(name)
                 self._warn(f"The queue {name!r} cannot have ordered={options['ordered']} yet, so the worker keeps trying: {error}")
         else:
