@@ -258,7 +258,7 @@ def as_handler(run):
 
 async def work(stop):
     options = {"concurrency": order["concurrency"], "lease_seconds": order["lease"], "shutdown_seconds": order["shutdown"]}
-    options |= snake_case({name: order[name] for name in ("start", "untilEmpty", "retryDelays", "maxDeliveries") if name in order})
+    options |= snake_case({name: order[name] for name in ("where", "start", "untilEmpty", "retryDelays", "maxDeliveries") if name in order})
     if (limit := order.get("retryLimit")) is not None:
         options["retry_limit"] = math.inf if limit == "unlimited" else limit
     options |= {"group": order.get("group", "g") or None, "stop": stop}
@@ -335,6 +335,8 @@ async def main(stop=None):
         elif order["command"] == "configure":
             for name, options in order["queues"].items():
                 await result(regent.queue(name).declare(**snake_case(options)))
+        elif order["command"] == "set_filter":
+            emit("filter", changed=await result(queue.set_filter("g", order["where"])))
         elif order["command"] == "follow_ups":
             await push_follow_ups()
         elif order["command"] == "push":
@@ -342,7 +344,7 @@ async def main(stop=None):
                 emit("pushed", **outcome)
             await wait_for_file(order.get("until"))
         else:
-            await result(queue.declare(retry_delay="2s"))
+            await result(queue.declare(retry_delay="2s", keep_last_message=True))
             # The blocking client goes on in a forked child, as under Gunicorn.
             if blocking and os.fork():
                 os.wait()
@@ -354,7 +356,8 @@ async def main(stop=None):
             await result(queue.unschedule("dropped"))
             emit("response", body=await result(regent.request("GET", order["path"])))
     except Exception as error:
-        emit("error", name=type(error).__name__, message=str(error))
+        details = {name: getattr(error, name, None) for name in ("permission", "where")}
+        emit("error", name=type(error).__name__, message=str(error), **details)
         raise
     finally:
         if not blocking:

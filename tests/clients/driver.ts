@@ -174,11 +174,11 @@ async function pushAll(items: Item[]) {
 }
 
 async function work() {
-  const { group = "g", start, concurrency, lease: leaseSeconds, shutdown: shutdownSeconds, untilEmpty, maxDeliveries, size } = order;
+  const { group = "g", where, start, concurrency, lease: leaseSeconds, shutdown: shutdownSeconds, untilEmpty, maxDeliveries, size } = order;
   const source = order.namespace ? regent.namespace<Task>(order.namespace) : queue;
   const retryLimit = order.retryLimit === "unlimited" ? Infinity : order.retryLimit;
   const retryDelaysMs = order.retryDelays?.map((seconds: number) => seconds * 1000);
-  const options = { group, start, concurrency, leaseSeconds, shutdownSeconds, untilEmpty, retryLimit, retryDelaysMs, maxDeliveries };
+  const options = { group, where, start, concurrency, leaseSeconds, shutdownSeconds, untilEmpty, retryLimit, retryDelaysMs, maxDeliveries };
   if (!size) return source.work(handle, options);
   return source.workBatch(order.whole ? handleWhole : handleBatch, { ...options, size, waitMs: (order.wait ?? 0) * 1000 });
 }
@@ -214,18 +214,21 @@ try {
     }
   } else if (order.command === "configure") {
     for (const [name, options] of Object.entries<QueueOptions>(order.queues)) await regent.queue(name).declare(options);
+  } else if (order.command === "set_filter") {
+    emit("filter", { changed: await queue.setFilter("g", order.where) });
   } else if (order.command === "follow_ups") {
     await pushFollowUps();
   } else if (order.command === "push") {
     await pushAll(order.items);
     while (order.until && !existsSync(order.until)) await sleep(20);
   } else {
-    await queue.declare({ retryDelay: "2s" });
+    await queue.declare({ retryDelay: "2s", keepLastMessage: true });
     for (const name of ["yearly", "yearly", "dropped"]) await queue.schedule(name, "0 0 29 2 *", {}, { timeZone: "Europe/Paris" });
     await queue.unschedule("dropped");
     emit("response", { body: await regent.request("GET", order.path) });
   }
 } catch (error) {
-  emit("error", { name: (error as Error).name, message: (error as Error).message });
+  const { name, message, permission = null, where = null } = Object(error);
+  emit("error", { name, message, permission, where });
   throw error;
 }

@@ -44,7 +44,7 @@ def declarations(case):
     case.declare(retryLimit=7)
     case.exits(case.drive("declare", path=f"/api/v1/resources/queues/{case.path}"))
     options = case.events("response", "body")[0]["options"]
-    expect("options", (options["retryLimit"], options["retryDelay"]), (7, 2000))
+    expect("options", (options["retryLimit"], options["retryDelay"], options["keepLastMessage"]), (7, 2000, True))
     expect("timers", [row["timerKey"] for row in case.request("GET", f"/timers/{case.path}")["rows"]], ["yearly"])
     expect("warnings", case.output("err") if "Unclosed" in case.output("err") else "", "")
 

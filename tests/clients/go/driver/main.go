@@ -32,6 +32,7 @@ var order struct {
 	RetryLimit                                     any
 	RetryDelays                                    []float64
 	MaxDeliveries                                  *int
+	Where                                          regent.Filter
 	Devices                                        int
 }
 
@@ -61,7 +62,13 @@ func exists(path string) bool {
 func errorName(err error) string {
 	_, isPush := errors.AsType[*regent.PushError](err)
 	_, isStatus := errors.AsType[*regent.StatusError](err)
+	_, lacksPermission := errors.AsType[*regent.MissingPermissionError](err)
+	_, isMismatch := errors.AsType[*regent.FilterMismatchError](err)
 	switch {
+	case lacksPermission && errors.Is(err, regent.ErrUnauthorized):
+		return "MissingPermissionError"
+	case isMismatch:
+		return "FilterMismatchError"
 	case errors.Is(err, regent.ErrUnavailable):
 		return "UnavailableError"
 	case errors.Is(err, regent.ErrUnauthorized):
@@ -76,9 +83,21 @@ func errorName(err error) string {
 	return "Error"
 }
 
+func errorFields(err error) fields {
+	line := fields{"name": errorName(err), "message": err.Error()}
+	if missing, ok := errors.AsType[*regent.MissingPermissionError](err); ok {
+		line["permission"] = missing.Permission
+	}
+	if mismatch, ok := errors.AsType[*regent.FilterMismatchError](err); ok {
+		line["where"] = mismatch.Where
+	}
+	return line
+}
+
 var commands = map[string]func(context.Context) error{
 	"work": workOnOne, "work_on_two": workOnTwo,
-	"relay": relay, "push": push, "configure": configure, "declare": declare, "ledger_push": ledgerPush, "ledger_work": ledgerWork,
+	"relay": relay, "push": push, "configure": configure, "declare": declare, "set_filter": setFilter,
+	"ledger_push": ledgerPush, "ledger_work": ledgerWork,
 }
 
 func config() *regent.Config {
@@ -117,7 +136,7 @@ func main() {
 		log.Fatalf("the Go driver has no command %q; add it, or list the scenario in tests/clients/go_client.py", order.Command)
 	}
 	if err := errors.Join(command(ctx), client.Close()); err != nil {
-		emit("error", fields{"name": errorName(err), "message": err.Error()})
+		emit("error", errorFields(err))
 		log.Fatal(err)
 	}
 }
@@ -126,6 +145,7 @@ func workOptions() *regent.WorkOptions {
 	options := &regent.WorkOptions{
 		Group: order.Group, Concurrency: order.Concurrency, Lease: seconds(order.Lease), ShutdownTimeout: seconds(order.Shutdown),
 		BatchSize: order.Size, BatchWait: seconds(order.Wait), UntilEmpty: order.UntilEmpty, MaxDeliveries: order.MaxDeliveries,
+		Where: order.Where,
 	}
 	switch order.Start {
 	case "all":
@@ -189,9 +209,15 @@ func configure(ctx context.Context) error {
 	return nil
 }
 
+func setFilter(ctx context.Context) error {
+	changed, err := regent.NewQueue[task](client, order.Queue).SetFilter(ctx, order.Group, order.Where)
+	emit("filter", fields{"changed": changed})
+	return err
+}
+
 // The client has no methods for schedules, so these go through Request.
 func declare(ctx context.Context) error {
-	check(regent.NewQueue[task](client, order.Queue).Declare(ctx, &regent.QueueOptions{RetryDelay: 2 * time.Second}))
+	check(regent.NewQueue[task](client, order.Queue).Declare(ctx, &regent.QueueOptions{RetryDelay: 2 * time.Second, KeepLastMessage: new(true)}))
 	timer := fields{"op": "schedule", "queue": order.Queue, "timerKey": "yearly", "txn": "yearly", "payload": []byte("{}")}
 	timer["repeat"] = fields{"cron": "0 0 29 2 *"}
 	for range 2 {
