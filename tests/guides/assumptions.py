@@ -49,6 +49,27 @@ done
 grep '^ALTER TABLE' "$REPOSITORY/docs/operate/database.md" | psql "$DATABASE_URL" -v ON_ERROR_STOP=1
 """
 
+# Each request is refused with the mail team's token, and billing's leased message is still there for billing to acknowledge.
+CHECK_MAIL_TOKEN = """
+refused() {
+  command curl -s -H "Authorization: Bearer $MAIL_TOKEN" "localhost:6632/api/v1/$2" "${@:3}" -w '%{http_code}' |
+    jq -se --arg permission "$1" 'debug | .[1] == 403 and .[0].code == "missing_permission" and .[0].permission == $permission'
+}
+billing() { curl -s -H "Authorization: Bearer $BILLING_TOKEN" "localhost:6632/api/v1/$1" "${@:2}"; }
+REGENT_TOKEN=$SHOP_TOKEN regent push orders 7
+ack=$(billing 'pop/queue/orders?consumerGroup=billing&subscriptionMode=all&wait=true' |
+  jq '.messages[0] | {transactionId, partitionId, leaseId, consumerGroup, status: "completed"}')
+refused push:orders push -d '{"items": [{"queue": "orders", "payload": 8}]}'
+refused manage:orders configure -d '{"queue": "orders", "mode": "merge", "options": {"retryLimit": 0}}'
+refused consume:orders/billing 'pop/queue/orders?consumerGroup=billing'
+refused consume:orders/billing ack -d "$ack"
+refused consume:orders/billing consumer-groups/billing/queues/orders/filter -X PUT -d '{"where": {"type": "none"}}'
+refused consume:orders/billing consumer-groups/billing/queues/orders/partitions/Default/pause -d '{"delayMs": 60000}'
+refused read-write consumer-groups/billing/queues/orders/pause -d '{}'
+refused read-write consumer-groups/billing/queues/orders/seek -d '{"toEnd": true}'
+billing ack -d "$ack" | jq -e '[.] | flatten[0] | .success and (.noop | not)'
+"""
+
 ASSUMPTIONS = {
     "docs/operate/backup.md": Assumptions(before=PUSH_ORDER, after=ORDER_HAS_ARRIVED),
     "docs/operate/database.md": Assumptions(after=CHECK_PRIMARY_KEYS),
@@ -73,6 +94,9 @@ ASSUMPTIONS = {
     ),
     # tests/sqs/run repeats this page with authentication.
     "docs/guides/sqs.md": Assumptions(flags=("--jwt-enabled=false", "--sqs-secret", SECRET)),
+    "docs/guides/teams.md": Assumptions(
+        flags=("--jwt-secret", SECRET), before=f"export REGENT_JWT_SECRET={SECRET}", after=CHECK_MAIL_TOKEN
+    ),
     "docs/operate/tenants.md": Assumptions(flags=TENANCY, before=f"TENANT={TENANT} REGENT_TOKEN=unchecked"),
     "docs/operate/tokens.md": Assumptions(flags=("--jwt-enabled", "--jwt-secret", SECRET), before=f"secret={SECRET}"),
 }

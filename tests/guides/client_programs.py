@@ -110,11 +110,21 @@ def missing_lines(program: Program, output: Path) -> list[str]:
     return [line for line in PRINTS.findall(program.text) if line not in printed]
 
 
-def failures(page: str, language: str, installed: list[Path | str], broker: Broker) -> Iterator[str]:
+def exported(page: str, broker: Broker, before: str) -> dict[str, str]:
+    """The variables that the setup exports in the shell, such as tokens."""
+    setup = next(iter(sections(page, "sh").values()))
+    if not setup.startswith("export "):
+        return {}
+    script = f'regent() {{ "$0" "$@"; }}\n{before}\n{setup}env -0'
+    output = subprocess.check_output(["bash", "-ec", script, broker.binary], env={"PATH": os.environ["PATH"]}, text=True)
+    return dict(entry.split("=", 1) for entry in output.split("\0") if entry)
+
+
+def failures(page: str, language: str, installed: list[Path | str], broker: Broker, before: str) -> Iterator[str]:
     password = (broker.data_dir / "postgres.password").read_text().strip()
     database = f"postgres://regent:{password}@127.0.0.1:{broker.postmaster()[1]}/regent?sslmode=disable"
     variables = {"PATH": os.environ["PATH"], "REGENT_URL": broker.url, "DATABASE_URL": database, "PYTHONUNBUFFERED": "1"}
-    variables["GORACE"] = "atexit_sleep_ms=0"
+    variables |= {"GORACE": "atexit_sleep_ms=0", **exported(page, broker, before)}
     if tables := next(iter(sections(page, "sql").values())):
         packages.call("psql", "-X", database, "--command", tables)
     for program in programs(page, language):
