@@ -209,6 +209,7 @@ fn rendering(c: &mut Criterion, rig: &Rig) {
         scope: Scope::Queue(named("rendered")),
         group: "billing".into(),
         by: None,
+        is_restricted: false,
         sizes: Sizes { batch: 1000, partitions: Some(10) },
         delegated: Delegated::default(),
         auto_ack: false,

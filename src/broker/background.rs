@@ -158,6 +158,8 @@ impl Broker {
         workers(supervisor, "ack_statements", &acks.partitions);
         workers(supervisor, "ack_statements", &acks.extensions);
         workers(supervisor, "ack_statements", &acks.standby);
+        workers(supervisor, "ack_statements", &self.holders.partitions);
+        workers(supervisor, "ack_statements", &self.holders.leases);
         workers(supervisor, "setback_reads", &deliverer.setbacks);
         workers(supervisor, "follow_up_checks", &deliverer.follow_up_checks);
         workers(supervisor, "hidden_reads", &deliverer.skipping.hidden_reads);

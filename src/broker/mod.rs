@@ -48,6 +48,7 @@ use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::admin::queues::QueueAdmin;
 use crate::broker::admin::stream_queries::StreamQueryAdmin;
 use crate::broker::admission::Admission;
+use crate::broker::catalog::holders::Holders;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::cycles::Cycles;
@@ -91,6 +92,7 @@ pub struct Broker {
     store: Store,
     queues: QueueDirectory,
     owners: Owners,
+    holders: Holders,
     limits: Limits,
     audit: AuditTrail,
     admission: Admission,
@@ -240,6 +242,10 @@ impl Broker {
     /// Whether the tenant may access the partition with this id.
     pub async fn owns(&self, tenant: TenantId, partition: Uuid) -> bool {
         self.owners.refused(tenant, std::iter::once(partition)).await.is_empty()
+    }
+
+    pub fn holders(&self) -> &Holders {
+        &self.holders
     }
 
     /// Whether requests can belong to different tenants.

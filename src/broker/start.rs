@@ -24,6 +24,7 @@ use crate::broker::admin::stream_queries::StreamQueryAdmin;
 use crate::broker::admission::Admission;
 use crate::broker::autopilot::Autopilot;
 use crate::broker::catalog::groups::GroupDirectory;
+use crate::broker::catalog::holders::Holders;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::Memory;
@@ -94,6 +95,7 @@ impl Broker {
         let statistics = Arc::new(config.statistics.clone());
         let queues = QueueDirectory::new(store.clone());
         let owners = Owners::new(&store, config.authentication.tenancy_header);
+        let holders = Holders::new(&store, &queues, config);
         let limits = Limits::new(&store, &queues, config);
         let audit = AuditTrail::new(store.clone(), config);
         let groups = GroupDirectory::new(&store);
@@ -274,6 +276,7 @@ impl Broker {
         let reads = Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max);
         let takes = Takes::new(&unordered, &ready, &lease_returns, &reads, waiting_max);
         let deliverer = Deliverer {
+            holders: holders.clone(),
             store: store.clone(),
             ready: ready.clone(),
             reads: reads.clone(),
@@ -455,6 +458,7 @@ impl Broker {
             store,
             queues,
             owners,
+            holders,
             limits,
             audit,
             admission,

@@ -102,7 +102,9 @@ pub async fn missing_queue(broker: &Broker, name: &str) -> Option<String> {
 
 /// The consumer groups of one queue or of all queues, with one entry per group and queue.
 pub async fn groups(broker: &Broker, queue: Option<&str>) -> CliResult<Vec<Value>> {
-    let mut groups = items(&broker.get("/api/v1/consumer-groups?consumers=true").await?);
+    let filter = query(&[("consumers", Some("true")), ("queue", queue)]);
+    let mut groups = items(&broker.get(&format!("/api/v1/consumer-groups{filter}")).await?);
+    // Older brokers ignore the parameter `queue`, and no broker filters by the empty name.
     groups.retain(|group| queue.is_none_or(|queue| group["queueName"] == queue));
     Ok(groups)
 }

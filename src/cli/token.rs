@@ -9,15 +9,23 @@ use uuid::Uuid;
 use super::output::{CliResult, Failure, Out, note};
 use super::{validate, values};
 use crate::config::{AuthenticationConfig, Environment, token_settings};
+use crate::http::authentication::permissions::{PERMISSIONS_MAX, Permission};
 
 pub const HELP: &str = "\
 The command reads the broker's variables: REGENT_JWT_SECRET, and the algorithm, issuer, audience,
 claims and role names if they are set. With REGENT_JWT_TENANT_CLAIM, pass --tenant or --all-tenants.
 A token cannot be revoked, except by changing the secret.
 
+Each name in a permission can end in *. Within a name, write %2F for a slash, %2A for a star,
+%20 for a space and %25 for a percent sign.
+
 Examples:
   export REGENT_TOKEN=$(regent token --role admin)
-  regent token --role read-write --subject billing-worker --expires-in 90d";
+  regent token --role read-write --subject billing-worker --expires-in 90d
+  regent token --subject mail --allow consume:orders/mail --allow 'manage:mail.*'";
+
+/// Keeps an encoded token well below the broker's limit on request headers.
+const PERMISSION_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Role {
@@ -29,9 +37,13 @@ enum Role {
 
 #[derive(Debug, Args)]
 pub struct Token {
-    /// What the token allows. A worker needs read-write
-    #[arg(long, value_name = "ROLE", ignore_case = true)]
-    role: Role,
+    /// What the token allows on all queues
+    #[arg(long, value_name = "ROLE", ignore_case = true, required_unless_present = "allow")]
+    role: Option<Role>,
+    /// What the token allows on some queues: push:QUEUE, consume:QUEUE/GROUP, consume:QUEUE for the default group, or
+    /// manage:QUEUE. Can be repeated
+    #[arg(long, value_name = "PERMISSION")]
+    allow: Vec<Permission>,
     /// Who uses the token. The broker stores this name with pushed messages and in the audit trail
     #[arg(long, value_name = "NAME")]
     subject: Option<String>,
@@ -74,14 +86,37 @@ impl Token {
         length.and_then(|length| now.checked_add_signed(length)).ok_or_else(|| usage("--expires-in is too long."))
     }
 
-    fn claims<'s>(&self, settings: &'s AuthenticationConfig, tenant: Option<Uuid>) -> CliResult<Vec<(&'s str, Value)>> {
-        let role = match self.role {
-            Role::Admin => &settings.jwt_role_admin,
-            Role::ReadWrite => &settings.jwt_role_read_write,
-            Role::ReadOnly => &settings.jwt_role_read_only,
-            Role::WriteOnly => &settings.jwt_role_write_only,
+    /// Returns the claim that holds the role and the permissions.
+    fn rights<'s>(&self, settings: &'s AuthenticationConfig) -> CliResult<(&'s str, Value)> {
+        let name_of = |role: Role| match role {
+            Role::Admin => settings.jwt_role_admin.clone(),
+            Role::ReadWrite => settings.jwt_role_read_write.clone(),
+            Role::ReadOnly => settings.jwt_role_read_only.clone(),
+            Role::WriteOnly => settings.jwt_role_write_only.clone(),
         };
-        let mut claims = vec![(settings.jwt_roles_claim.as_str(), role.as_str().into())];
+        if self.allow.is_empty() {
+            return Ok((settings.jwt_roles_claim.as_str(), json!(self.role.map(name_of))));
+        }
+        if matches!(self.role, Some(Role::Admin | Role::ReadWrite)) {
+            return Err(usage("This role already allows all that --allow can, so omit --role to limit the token."));
+        }
+        let mut rights: Vec<String> = self.allow.iter().map(ToString::to_string).collect();
+        let bytes: usize = rights.iter().map(String::len).sum();
+        if rights.len() > PERMISSIONS_MAX || bytes > PERMISSION_BYTES_MAX {
+            return Err(usage(&format!(
+                "A token can have at most {PERMISSIONS_MAX} permissions, with {PERMISSION_BYTES_MAX} bytes in all. \
+                 End a name in * to cover several queues."
+            )));
+        }
+        if let Some(name) = Role::value_variants().iter().copied().map(name_of).find(|name| rights.contains(name)) {
+            return Err(Failure::Failed(format!("The settings make {name} the name of a role, which allows more.")));
+        }
+        rights.extend(self.role.map(name_of));
+        Ok((settings.jwt_roles_array_claim.as_str(), rights.into()))
+    }
+
+    fn claims<'s>(&self, settings: &'s AuthenticationConfig, tenant: Option<Uuid>) -> CliResult<Vec<(&'s str, Value)>> {
+        let mut claims = vec![self.rights(settings)?];
         if let Some(subject) = &self.subject {
             validate::name("--subject", subject)?;
         }

@@ -16,6 +16,8 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::limits::Charge;
+use crate::http::access::Access;
+use crate::http::permits;
 use crate::http::request::body::{AckBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::bad_json;
@@ -45,30 +47,36 @@ const ITEM_BYTES: usize = 512;
 pub async fn single(state: AppState, caller: Caller, credential: Credential, body: AckBody) -> ApiResult {
     let request = long_work::on_bytes(body.bytes.len(), || decode::single(&body.bytes))
         .map_err(|error| bad_json(&body.bytes, &error))?;
-    Ok(respond(&state, caller, credential.sub(), request, body.held).await)
+    Ok(respond(&state, caller, &credential, request, body.held).await)
 }
 
 pub async fn batch(state: AppState, caller: Caller, credential: Credential, body: AckBody) -> ApiResult {
     let cost = |request: &AckRequest<'_>| request.items.len() * ITEM_BYTES;
     let decoded = decode_within(&state.memory, (Purpose::AckBody, body.held), &body.bytes, decode::batch, cost).await?;
     let (request, held) = decoded.map_err(|error| bad_json(&body.bytes, &error))?;
-    Ok(respond(&state, caller, credential.sub(), request, held).await)
+    Ok(respond(&state, caller, &credential, request, held).await)
 }
 
 async fn respond(
     state: &AppState,
     caller: Caller,
-    by: Option<&str>,
+    credential: &Credential,
     AckRequest { group, ids, items, unknown, .. }: AckRequest<'_>,
     read: Held,
 ) -> Response {
+    if credential.is_restricted(Access::ReadWrite) {
+        let acks = items.iter().map(|item| (&*group, item)).collect();
+        if let Err(error) = Box::pin(permits::check_acks(state, caller, credential, acks)).await {
+            return error.into_response();
+        }
+    }
     state.record_unknown_statuses(caller.tenant, &group, &unknown);
     let (held, results) = match (state.broker(), state.memory.try_take(Purpose::Ack, read.bytes())) {
         _ if items.is_empty() => (read, Vec::new()),
         (Ok(broker), Some(held)) => {
             // The acks now have their own memory reservation, so release the one for reading the request body.
             drop(read);
-            let results = broker.acks().ack(caller.tenant, by, &group, items, held.clone()).await;
+            let results = broker.acks().ack(caller.tenant, credential.sub(), &group, items, held.clone()).await;
             (held, results)
         }
         // The memory budget is exhausted or the database has not been reached yet. Fail each item.

@@ -28,6 +28,9 @@ models! {
         /// The value of the limit that was reached.
         #[serde(skip_serializing_if = "Option::is_none")]
         limit: Option<i64>,
+        /// With `missing_permission`: the permission that the token lacks, or the role if no permission allows the request.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        permission: Option<&'a str>,
     }
 }
 
@@ -48,13 +51,29 @@ pub enum ApiError {
     BadRequest(String),
     /// A 413 in plain text, for a body that exceeds the route's limit.
     TooLarge(BodyLimit),
+    Forbidden(Forbidden),
     Broker(BrokerError),
+}
+
+/// A 403 for a request that its token does not allow.
+#[derive(Debug, thiserror::Error)]
+pub enum Forbidden {
+    /// The token has no permissions, and its role is not enough.
+    #[error("Insufficient permissions")]
+    Role,
+    /// Holds the permission or the role that would allow the request.
+    #[error("Insufficient permissions: the token lacks {0}")]
+    Missing(String),
 }
 
 /// The result of a handler, or of one of its steps.
 pub type ApiResult<T = Response> = Result<T, ApiError>;
 
 impl ApiError {
+    pub fn missing(permission: &(impl std::fmt::Display + ?Sized)) -> ApiError {
+        ApiError::Forbidden(Forbidden::Missing(permission.to_string()))
+    }
+
     /// Returns the 400 for a body that cannot be parsed.
     pub fn bad_body(why: impl std::fmt::Display) -> ApiError {
         ApiError::BadRequest(format!("bad body: {why}"))
@@ -85,6 +104,7 @@ impl IntoResponse for ApiError {
                 let response = (StatusCode::PAYLOAD_TOO_LARGE, [(header::CONNECTION, "close")], limit.to_string());
                 return response.into_response();
             }
+            ApiError::Forbidden(why) => return forbidden(&why),
             ApiError::Broker(error) => error,
         };
         count(kind(&error));
@@ -119,12 +139,20 @@ impl IntoResponse for ApiError {
     }
 }
 
+fn forbidden(why: &Forbidden) -> Response {
+    count("forbidden");
+    let permission = if let Forbidden::Missing(permission) = why { Some(permission.as_str()) } else { None };
+    let code = permission.map(|_| "missing_permission");
+    let body = ErrorResponse { error: &why.to_string(), code, reason: None, limit: None, permission };
+    (StatusCode::FORBIDDEN, reply(&body)).into_response()
+}
+
 /// A `429`, with the name and value of the limit if one was reached.
 fn rate_limited(error: &BrokerError, limit: Option<(&str, i64)>, seconds: u32) -> Response {
     let (reason, limit) = limit.unzip();
     // Slowing down does not help against a full queue or disk, so these have their own codes.
     let code = reason.filter(|reason| matches!(*reason, DISK_SPACE | MAX_STORED_BYTES)).unwrap_or("rate_limited");
-    let body = ErrorResponse { error: &error.to_string(), code: Some(code), reason, limit };
+    let body = ErrorResponse { error: &error.to_string(), code: Some(code), reason, limit, permission: None };
     retry_after((StatusCode::TOO_MANY_REQUESTS, reply(&body)).into_response(), seconds)
 }
 
@@ -135,7 +163,13 @@ pub(super) fn fenced(fence: Fence) -> Response {
     if fence == Fence::Moved {
         return coded(StatusCode::MISDIRECTED_REQUEST, error, "tenant_moved");
     }
-    let body = ErrorResponse { error, code: Some("rate_limited"), reason: Some("tenant_moving"), limit: None };
+    let body = ErrorResponse {
+        error,
+        code: Some("rate_limited"),
+        reason: Some("tenant_moving"),
+        limit: None,
+        permission: None,
+    };
     retry_after((StatusCode::TOO_MANY_REQUESTS, reply(&body)).into_response(), 1)
 }
 
@@ -169,12 +203,14 @@ pub fn custom_error(kind: &'static str, status: StatusCode, body: Value) -> Resp
 
 /// Builds a response with the body `{"error": text}`.
 pub fn envelope(status: StatusCode, text: &str) -> Response {
-    (status, reply(&ErrorResponse { error: &shortened(text), code: None, reason: None, limit: None })).into_response()
+    (status, reply(&ErrorResponse { error: &shortened(text), code: None, reason: None, limit: None, permission: None }))
+        .into_response()
 }
 
 /// Builds an error response whose body includes a machine-readable `code`.
 pub fn coded(status: StatusCode, error: &str, code: &str) -> Response {
-    (status, reply(&ErrorResponse { error, code: Some(code), reason: None, limit: None })).into_response()
+    (status, reply(&ErrorResponse { error, code: Some(code), reason: None, limit: None, permission: None }))
+        .into_response()
 }
 
 /// Shortens an error message, which may quote input of any length.

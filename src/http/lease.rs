@@ -10,8 +10,10 @@ use super::json::{timestamp, whole};
 use super::state::AppState;
 use crate::broker::ack::requests::Extended;
 use crate::broker::limits::Charge;
+use crate::http::access::Access;
+use crate::http::permits;
 use crate::http::request::body::CommandBody;
-use crate::http::request::caller::Caller;
+use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::duration_of;
 use crate::http::routes::message_schemas::{EXTEND_REQUEST, EXTEND_RESPONSE};
 use crate::http::routes::{Route, route};
@@ -27,7 +29,13 @@ const SECONDS_DEFAULT: i64 = 60;
 const OTHER_LEASES_MAX: usize = 1000;
 
 /// Extends a lease on all partitions where it has not expired. A missing or invalid `seconds` means 60.
-pub async fn extend(state: AppState, caller: Caller, Path(lease): Path<String>, body: CommandBody) -> ApiResult {
+pub async fn extend(
+    state: AppState,
+    caller: Caller,
+    credential: Credential,
+    Path(lease): Path<String>,
+    body: CommandBody,
+) -> ApiResult {
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let seconds = match &body["seconds"] {
         Value::String(text) => duration_of("seconds", text, Unit::Seconds).ok(),
@@ -35,11 +43,15 @@ pub async fn extend(state: AppState, caller: Caller, Path(lease): Path<String>, 
     };
     let seconds = seconds.unwrap_or(SECONDS_DEFAULT);
     let acks = state.broker()?.acks();
-    let Some(others) = other_leases(&body["otherLeaseIds"])? else {
+    let others = other_leases(&body["otherLeaseIds"])?;
+    let leases = [&[lease.as_str()][..], others.as_deref().unwrap_or_default()].concat();
+    if credential.is_restricted(Access::ReadWrite) {
+        Box::pin(permits::check_leases(&state, caller, &credential, &leases)).await?;
+    }
+    if others.is_none() {
         let extension = acks.extend_lease(caller.tenant, &lease, seconds).await?;
         return Ok(Json(describe(&lease, &extension)).into_response());
-    };
-    let leases = [vec![lease.as_str()], others].concat();
+    }
     let extensions = acks.extend_leases(caller.tenant, &leases, seconds).await?;
     let ids_of = |matches: fn(&Extended) -> bool| -> Value {
         leases.iter().zip(&extensions).filter(|(_, extension)| matches(extension)).map(|(id, _)| *id).collect()

@@ -15,6 +15,7 @@
 //! | `state` | The state that all handlers share |
 //! | `routes` | Declaring a route, and the parameters and schemas that several routes share |
 //! | `request` | Extractors for the caller, query and body; memory for responses; auditing |
+//! | `permits` | Checking the queues and groups of a request against its token's permissions |
 //! | `push`, `ack`, `lease`, `pop` | Handlers for messages |
 //! | `kv`, `timers` | Handlers for keys, locks and timers |
 //! | `streams` | Handlers for stream queries |
@@ -47,6 +48,7 @@ mod middleware;
 pub mod names;
 pub mod openapi;
 mod paths;
+mod permits;
 pub mod pop;
 pub mod push;
 pub mod request;

@@ -27,6 +27,8 @@ use crate::broker::pop::delivery::{Delivered, Run, response_bytes};
 use crate::broker::pop::{
     BATCH_MAX, Delegated, Labels, PopCall, PopDelivery, PopRequest, Popped, Scope, Sizes, Unfinished, WorkerRules,
 };
+use crate::http::access::Access;
+use crate::http::authentication::permissions::Action;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, check_name, time_of};
 use crate::http::request::handoff::Handoff;
@@ -112,6 +114,10 @@ async fn begin(
         return Ok(refused);
     }
     let mut request = request_of(state.broker()?, scope, &query)?;
+    request.is_restricted = credential.is_restricted(Access::ReadWrite);
+    if let Scope::Queue(queue) | Scope::Partition(queue, _) = &request.scope {
+        credential.require(Action::Consume(&request.group), &queue.name)?;
+    }
     // Reject an unparsable `subscriptionFrom` only if this pop would create the group, whose start position is
     // permanent. Existing groups ignore the parameter.
     if let Some(Err(error)) = state.broker()?.unclear_start(&request).map(|text| time_of("subscriptionFrom", text))
@@ -262,6 +268,7 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
         scope,
         group: group.to_owned(),
         by: None,
+        is_restricted: false,
         sizes: Sizes { batch: batch.unwrap_or(BATCH_DEFAULT).min(BATCH_MAX), partitions },
         delegated: Delegated {
             batch: asked && batch.is_none(),

@@ -24,6 +24,8 @@ use crate::broker::messages::headers::{self, Headers};
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, Spooling, spill};
 use crate::broker::timers::delayed::Delay;
 use crate::config::TimersConfig;
+use crate::http::access::Access;
+use crate::http::permits;
 use crate::http::request::body::{PushBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::check_name;
@@ -204,6 +206,9 @@ pub async fn push(
     let cost = |parsed: &Body<'_>| parsed.items.len() * ITEM_BYTES;
     let (parsed, held) = decode_within(&state.memory, (Purpose::Request, held), &bytes, Body::parse, cost).await??;
     let items = parsed.items()?;
+    if credential.is_restricted(Access::WriteOnly) {
+        permits::check_pushes(&credential, items.iter().map(|item| item.queue))?;
+    }
     link_traces(&items);
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let results = if parsed.has_delays() {

@@ -2,6 +2,8 @@
 //!
 //! A 200 means that the request was processed. The body says whether it was committed or rolled back.
 
+use std::sync::Arc;
+
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
@@ -9,7 +11,7 @@ use uuid::Uuid;
 
 use super::error::{ApiError, ApiResult, count, kind, retry_after, shortened};
 use super::state::AppState;
-use super::{json, kv, timers};
+use super::{json, kv, permits, timers};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::kv::FailedWrite;
@@ -18,6 +20,7 @@ use crate::broker::push::Producer;
 use crate::broker::timers::{Status, TimerResult};
 use crate::broker::transaction::meter::meter;
 use crate::broker::transaction::{Bundle, Committed, Refusal};
+use crate::http::access::Access;
 use crate::http::request::body::{MessageBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 
@@ -64,7 +67,7 @@ pub async fn transact(
         request.slots.len() * OPERATION_BYTES + kv::working_bytes(&request.state_ops, &state.state_limits.keys)
     };
     let decode = |body| decode::decode(body, &state.state_limits);
-    let (request, held) = match decode_within(&state.memory, (Purpose::Request, held), &bytes, decode, cost).await {
+    let (mut request, held) = match decode_within(&state.memory, (Purpose::Request, held), &bytes, decode, cost).await {
         Ok(Ok(decoded)) => decoded,
         Err(error) => return error_response(&error),
         Ok(Err(text)) => {
@@ -76,6 +79,11 @@ pub async fn transact(
             return failure(status, refusal.unwrap_or("bad_request"), &text);
         }
     };
+    if credential.is_restricted(Access::ReadWrite)
+        && let Err(error) = Box::pin(restrict(&state, caller, &credential, &mut request)).await
+    {
+        return error.into_response();
+    }
     state.record_unknown_statuses(caller.tenant, request.first_group(), &request.unknown);
     if let Some(broker) = state.broker.get() {
         let demand = request.state_ops.demand();
@@ -104,9 +112,27 @@ pub async fn transact(
     match done {
         Ok(Ok(committed)) => success(&request, &bundle, &committed, held),
         Ok(Err(Refusal::Precondition(lost))) => lost_precondition(&request, &lost, held),
+        Ok(Err(Refusal::ForeignTimer)) => credential.lacks_role(Access::ReadWrite).into_response(),
         Ok(Err(refusal)) => failure(StatusCode::OK, refusal.reason(), &refusal.to_string()),
         Err(error) => error_response(&error),
     }
+}
+
+/// Checks each operation against the token's permissions. No permission allows keys.
+async fn restrict(
+    state: &AppState,
+    caller: Caller,
+    credential: &Credential,
+    request: &mut Request<'_>,
+) -> ApiResult<()> {
+    match Arc::get_mut(&mut request.state_ops) {
+        Some(operations) if operations.kv.is_empty() => permits::restrict_timers(credential, &mut operations.timers)?,
+        _ => return Err(credential.lacks_role(Access::ReadWrite)),
+    }
+    let bundle = request.bundle();
+    permits::check_pushes(credential, bundle.pushes.iter().map(|item| item.queue))?;
+    let acks = bundle.acks.iter().map(|ack| (&*ack.group, &ack.item)).collect();
+    permits::check_acks(state, caller, credential, acks).await
 }
 
 /// Builds the rollback response for a `required` key-value write that failed, with the key's current value.

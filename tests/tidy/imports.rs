@@ -27,7 +27,7 @@ const ORDERS: [(&str, &str); 5] = [
     ),
     (
         "src/http",
-        "json fields schema names error paths access authentication state routes request push ack lease pop kv timers streams transaction
+        "json fields schema names error paths access authentication state routes request permits push ack lease pop kv timers streams transaction
          sqs inspect admin server console openapi table middleware throttle router connection",
     ),
 ];

@@ -100,19 +100,20 @@ impl GroupAdmin {
         .await
     }
 
-    /// Pauses or resumes the group in one partition, which a pause creates if necessary. A pause needs no notification,
-    /// because every claim reads it.
+    /// Pauses or resumes the group in one partition, which a pause adds if `creates` is set. A pause needs no
+    /// notification, because every claim reads it.
     pub async fn switch_partition(
         &self,
         group: &str,
         queue: QueueName<&str>,
         partition: &str,
         switch: PartitionSwitch,
+        creates: bool,
     ) -> BrokerResult<Switched> {
         let target = self.store.pause_target(queue, group, partition).await?;
         let Some((queue, group)) = target.group() else { return Ok(Switched::NoGroup) };
         let (found, done): (_, fn(Pause) -> Switched) = match (target.partition(), switch) {
-            (None, PartitionSwitch::Pause(_)) => {
+            (None, PartitionSwitch::Pause(_)) if creates => {
                 (self.store.create_empty_partition(queue, partition).await?, Switched::Created)
             }
             (found, _) => (found, Switched::Done),

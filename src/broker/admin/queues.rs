@@ -22,6 +22,13 @@ const TIMERS_PER_BATCH: i64 = 1000;
 /// Adjusts or refuses the new options of a queue that has a profile. The second argument is its present options.
 type ProfileRule = fn(&ConfigureRequest, &QueueOptions, QueueOptions) -> BrokerResult<QueueOptions>;
 
+/// What a configure request would do.
+#[derive(Debug)]
+pub struct Preview {
+    pub stored: Option<Queue>,
+    pub options: QueueOptions,
+}
+
 /// Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct QueueAdmin {
@@ -72,6 +79,15 @@ impl QueueAdmin {
             configured?
         })
         .await
+    }
+
+    /// Applies a configure request to the stored queue, and writes nothing. It bypasses the cache, which may lack a change that
+    /// another broker has just confirmed.
+    pub async fn preview(&self, tenant: TenantId, request: &ConfigureRequest) -> BrokerResult<Preview> {
+        let name = QueueName { tenant, name: request.queue.clone() };
+        let stored = self.store.find_queues(&[name]).await?.pop();
+        let options = self.new_options(request, stored.clone())?;
+        Ok(Preview { stored: stored.map(Queue::new), options })
     }
 
     /// Changes a per-queue switch, such as pausing, and returns whether the queue exists. The change applies

@@ -23,7 +23,8 @@
 //! | a missing queue that the pop does not create | `queen.queue_subscriptions` |
 //! | all queues with a given `namespace` or `task` option | `queen.label_subscriptions`, and `queen.consumer_groups` for each matching queue |
 //!
-//! A pop creates a missing queue only on its first attempt, and only if it names no partition. When a queue is created,
+//! A pop creates a missing queue only on its first attempt, and only if it names no partition and its caller
+//! is not limited to certain queues. When a queue is created,
 //! triggers register the subscribed groups in the same transaction, so they receive its first message. A group's cursor
 //! in a partition is created from the start position when the group first leases that partition.
 //!
@@ -37,6 +38,7 @@
 //! small steps. Waiting pops are woken, and register their group again as a first pop would.
 
 pub mod groups;
+pub mod holders;
 pub mod label_changes;
 pub mod lookup;
 pub mod metadata_cache;

@@ -53,6 +53,8 @@ pub struct PopRequest {
     pub group: String,
     /// The subject (`sub`) of the caller's token.
     pub by: Option<Arc<str>>,
+    /// Whether the caller may use only certain groups. Such a pop creates no queue, and names no other group in its errors.
+    pub is_restricted: bool,
     /// The maximum numbers of messages and partitions, from the request or by default.
     pub sizes: Sizes,
     /// Which of the limits in `sizes` the client lets the broker choose (`autopilot=true`).

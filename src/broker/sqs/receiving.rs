@@ -37,6 +37,7 @@ impl PopRequest {
             scope: Scope::Queue(queue),
             group: QUEUE_MODE_GROUP.to_owned(),
             by,
+            is_restricted: false,
             sizes: Sizes { batch, partitions: Some(batch) },
             delegated: Delegated::default(),
             auto_ack: false,

@@ -95,12 +95,16 @@ impl Timers {
         Ok(Timers { now: (now, begun), pending, changed: HashSet::new(), applied, new_requests: Vec::new() })
     }
 
-    /// Whether these operations would replace another producer's timer without permission.
+    /// Whether these operations would replace or cancel another producer's timer without permission.
     pub fn forbids(&self, tenant: TenantId, operations: &[Operation]) -> bool {
         operations.iter().any(|operation| match operation {
             Operation::Schedule { name, message, replaces: Replaces::Own, .. } => {
                 let pending = self.pending.get(&(tenant, name.clone()));
                 pending.is_some_and(|pending| pending.message.producer_sub != message.producer_sub)
+            }
+            Operation::Cancel { name, owner: owner @ Some(_), .. } => {
+                let pending = self.pending.get(&(tenant, name.clone()));
+                pending.is_some_and(|pending| pending.message.producer_sub != *owner)
             }
             _ => false,
         })

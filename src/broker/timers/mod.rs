@@ -63,6 +63,8 @@ pub enum Operation {
         txn: Option<String>,
         /// If given, a timer of the other kind cannot be cancelled.
         kind: Option<Kind>,
+        /// If given, only a timer that was scheduled with this `sub` claim can be cancelled.
+        owner: Option<String>,
     },
 }
 

@@ -148,7 +148,7 @@ pub enum Refusal {
     /// Retention has deleted the message that was to be dead-lettered.
     #[error("QTXN dlq rejected: the message was deleted by retention; transaction rolled back")]
     DlqRejected,
-    /// The request would replace another producer's timer without permission. Only the timers endpoint can cause this.
+    /// The request would replace or cancel another producer's timer without permission.
     #[error("a timer of another producer cannot be replaced")]
     ForeignTimer,
     #[error(transparent)]

@@ -7,11 +7,12 @@ use axum::http::StatusCode;
 
 use crate::broker::ack::resolve::decision::AckDelay;
 use crate::broker::admin::groups::{PartitionSwitch, Switched};
+use crate::http::access::Access;
 use crate::http::error::{ApiError, ApiResult, envelope};
 use crate::http::json::whole;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
-use crate::http::request::caller::Caller;
+use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{check_name, object};
 use crate::http::routes::{ABSENT, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
@@ -57,15 +58,26 @@ models! {
 
 type Names = (String, String, String);
 
-pub async fn pause(state: AppState, caller: Caller, Path(names): Path<Names>, body: CommandBody) -> ApiResult {
+pub async fn pause(
+    state: AppState,
+    caller: Caller,
+    credential: Credential,
+    Path(names): Path<Names>,
+    body: CommandBody,
+) -> ApiResult {
     let duration = duration_of(&body)?;
-    let response = switch(&state, caller, &names, PartitionSwitch::Pause(duration)).await?;
+    // The permission `consume` only postpones a partition that exists. It could not resume one.
+    let is_restricted = credential.is_restricted(Access::ReadWrite);
+    if is_restricted && duration.is_none() {
+        return Err(credential.lacks_role(Access::ReadWrite));
+    }
+    let response = switch(&state, caller, &names, PartitionSwitch::Pause(duration), !is_restricted).await?;
     // Workers send a timed pause for every throttled job, which would flood the audit trail.
     Ok(if duration.is_some() { nothing_done(response) } else { response })
 }
 
 pub async fn resume(state: AppState, caller: Caller, Path(names): Path<Names>) -> ApiResult {
-    switch(&state, caller, &names, PartitionSwitch::Resume).await
+    switch(&state, caller, &names, PartitionSwitch::Resume, false).await
 }
 
 /// A null duration is refused, because it would otherwise pause the partition for good.
@@ -81,13 +93,13 @@ fn duration_of(body: &[u8]) -> ApiResult<Option<Duration>> {
     }
 }
 
-async fn switch(state: &AppState, caller: Caller, names: &Names, switch: PartitionSwitch) -> ApiResult {
+async fn switch(state: &AppState, caller: Caller, names: &Names, switch: PartitionSwitch, creates: bool) -> ApiResult {
     let (group, queue, partition) = names;
     check_name("group", group)?;
     check_name("queue", queue)?;
     check_name("partition", partition)?;
     let admin = state.broker()?.group_admin();
-    Ok(match admin.switch_partition(group, caller.queue(queue), partition, switch).await? {
+    Ok(match admin.switch_partition(group, caller.queue(queue), partition, switch, creates).await? {
         Switched::NoGroup => envelope(StatusCode::NOT_FOUND, "Consumer group not found on this queue"),
         Switched::NoPartition => envelope(StatusCode::NOT_FOUND, "Partition not found"),
         done @ (Switched::Done(pause) | Switched::Created(pause)) => reply(&PartitionPause {

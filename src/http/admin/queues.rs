@@ -9,11 +9,14 @@ use serde_json::{Map, Value, json};
 use crate::broker::ack::history::SECONDS_MAX;
 use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
+use crate::http::access::Access;
 use crate::http::error::{ApiError, ApiResult, custom_error, envelope};
 use crate::http::json::whole;
 use crate::http::names::{Place, is_spelling_of};
+use crate::http::permits;
+use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
-use crate::http::request::caller::Caller;
+use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, bad_json, check_name};
 use crate::http::routes::ResponseSpec;
 use crate::http::routes::parameters::{Kind, Parameter};
@@ -66,7 +69,7 @@ pub const ROUTES: &[Route] = &[
 ];
 
 /// Creates a queue or changes its options, and returns the stored options.
-pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> ApiResult {
+pub async fn configure(state: AppState, caller: Caller, credential: Credential, body: CommandBody) -> ApiResult {
     let body: Map<String, Value> = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
     // Other unknown fields are only reported, but an option can start to delete messages.
     for (name, value) in body.iter().chain(body.get("options").and_then(Value::as_object).into_iter().flatten()) {
@@ -87,7 +90,15 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     check_name("queue", &request.queue)?;
     let ignored = std::mem::take(&mut request.ignored);
     let declines_encryption = request.declines_encryption();
-    let queue = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
+    let unchanged = if credential.is_restricted(Access::ReadWrite) {
+        permits::check_declaration(&state, caller, &credential, &request).await?
+    } else {
+        None
+    };
+    let queue = match &unchanged {
+        Some(queue) => queue.clone(),
+        None => state.broker()?.queue_admin().configure(caller.tenant, request).await?,
+    };
     let mut body = json!({
         "configured": true,
         "queueId": state.broker()?.ids().queue(queue.id),
@@ -107,7 +118,8 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     if !warnings.is_empty() {
         body["warnings"] = warnings.into();
     }
-    Ok(Json(body).into_response())
+    let response = Json(body).into_response();
+    Ok(if unchanged.is_some() { nothing_done(response) } else { response })
 }
 
 /// Deletes a queue with all its data. An unknown queue is not an error, because clients delete a queue before they

@@ -2,11 +2,13 @@
 //!
 //! Each route declares the role that it requires, and whether it accesses one tenant or the whole cell. An unknown path
 //! requires `read-write`. Unless the route is public, [`Guard::admit`] verifies the token, checks its role, determines
-//! the tenant and applies the tenant's rate limit. Operators can configure paths that need no token.
+//! the tenant and applies the tenant's rate limit. A token without the role also passes if it has permissions and the
+//! route is open to those, which `http/permits.rs` then checks. Operators can configure paths that need no token.
 
 mod family;
 mod keys;
 pub mod payloads;
+pub mod permissions;
 mod published_keys;
 pub mod refusal;
 mod role_claim;
@@ -32,7 +34,7 @@ use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::BrokerError;
 use crate::broker::limits::Charge;
 use crate::config::{AuthenticationConfig, PayloadReaders};
-use crate::http::access::{Access, AccessRule, Scope};
+use crate::http::access::{Access, AccessRule, Permit, Scope};
 use crate::http::paths::path_template;
 use crate::ids::TenantId;
 use crate::supervisor::Supervisor;
@@ -77,6 +79,8 @@ pub struct RequestIdentity {
 pub enum AdmissionError {
     /// Authentication or authorization failed.
     Refused(Refusal),
+    /// The token has permissions, but only this role allows the request.
+    NeedsRole(Access),
     /// The tenant has reached a limit, and the request is rejected.
     Limited(BrokerError),
     /// The tenant has reached a rate limit, but the request is an ack or a lease extension, so it is only delayed.
@@ -164,7 +168,7 @@ impl Guard {
     /// If the token's key was not found, the caller can refetch the signing keys with [`Guard::read_keys`]
     /// and try again.
     pub fn admit(&self, request: &mut Request) -> Result<(), AdmissionError> {
-        let AccessRule { path, access, scope, is_page, charge, .. } = *self.rule(request);
+        let AccessRule { method, path, access, scope, is_page, charge } = *self.rule(request);
         if access == Access::Public {
             if path.starts_with(METRICS_PATH) {
                 self.tenants.resolve(request.headers(), None, scope)?;
@@ -180,9 +184,7 @@ impl Guard {
                     Some(text) => verifier.verify_text(text)?,
                     None => verifier.verify(authorization)?,
                 };
-                if !token.roles.allow(access) || self.withholds(path, token.roles) {
-                    return Err(Refusal::Forbidden.into());
-                }
+                self.check_route(&token, method, path, access)?;
                 Some(token)
             }
             _ => None,
@@ -200,10 +202,25 @@ impl Guard {
         }
     }
 
+    fn check_route(&self, token: &Token, method: &str, path: &str, access: Access) -> Result<(), AdmissionError> {
+        let has_permissions = !token.permissions.is_empty();
+        let is_open = token.roles.allow(access) || has_permissions && Permit::of(method, path).is_some();
+        let needed = match (self.withholds(path, token.roles), is_open) {
+            (false, true) => return Ok(()),
+            (true, _) => access.max(Access::ReadWrite),
+            (false, false) => access,
+        };
+        Err(if has_permissions { AdmissionError::NeedsRole(needed) } else { Refusal::Forbidden.into() })
+    }
+
     /// Counts a refusal for the list of problems. Unknown paths and pages are left out, because scanners and people
     /// who have yet to sign in ask for those.
     pub fn note_refusal(&self, request: &Request, refusal: Refusal) {
-        let AccessRule { path, is_page, access, .. } = *self.rule(request);
+        self.note_refusal_on(self.rule(request), refusal);
+    }
+
+    pub fn note_refusal_on(&self, rule: &AccessRule, refusal: Refusal) {
+        let AccessRule { path, is_page, access, .. } = *rule;
         // Commands try reads that their role may not allow, and continue without them.
         let is_expected = refusal == Refusal::Forbidden && access == Access::ReadOnly;
         let is_about_header = matches!(refusal, Refusal::TenantHeader | Refusal::NoTenancy | Refusal::AllTenants);

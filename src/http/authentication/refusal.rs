@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use thiserror::Error;
 
+use super::permissions::PERMISSIONS_MAX;
 use crate::http::error::{count, envelope, retry_after};
 
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub enum Refusal {
     Issuer,
     #[error("Invalid token audience")]
     Audience,
+    #[error("Token has more than {PERMISSIONS_MAX} permissions")]
+    TooManyPermissions,
     /// The token's roles or tenant do not allow the request.
     #[error("Insufficient permissions")]
     Forbidden,

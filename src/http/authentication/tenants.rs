@@ -98,7 +98,13 @@ mod tests {
     }
 
     fn token(binding: Option<Binding>) -> Token {
-        Token { sub: None, roles: Roles::default(), binding, validity: (f64::NEG_INFINITY, f64::INFINITY) }
+        Token {
+            sub: None,
+            roles: Roles::default(),
+            permissions: Default::default(),
+            binding,
+            validity: (f64::NEG_INFINITY, f64::INFINITY),
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::now;
+use super::permissions::Permissions;
 use super::refusal::Refusal;
 use super::role_claim::{self, Shape};
 use crate::config::AuthenticationConfig;
@@ -17,6 +18,8 @@ pub struct Token {
     /// The `sub` claim, which is stored with every message pushed with this token.
     pub sub: Option<Box<str>>,
     pub roles: Roles,
+    /// What the token may do beyond its roles.
+    pub permissions: Permissions,
     /// The tenants that the token may access. `None` if no tenant claim is configured or the token lacks a valid one.
     pub binding: Option<Binding>,
     /// The start and end of the token's validity in Unix seconds, widened by the allowed clock skew.
@@ -130,15 +133,18 @@ impl Claims {
         if sub.is_some_and(|sub| sub.len() > NAME_BYTES_MAX || sub.contains('\0')) {
             return Err(Refusal::Malformed);
         }
+        let (roles, permissions) = self.rights(claims)?;
+        let needs_subject = !permissions.is_empty() && !roles.allow(Access::WriteOnly);
         Ok(Token {
-            sub: sub.map(Into::into),
-            roles: self.roles(claims),
+            sub: sub.map(Box::<str>::from).or_else(|| needs_subject.then(|| permissions.subject())),
+            roles,
+            permissions,
             binding: self.tenant_claim.as_ref().and_then(|claim| binding(role_claim::find(claims, claim)?.as_str()?)),
             validity: (begins.max(issued), expires),
         })
     }
 
-    fn roles(&self, claims: &Map<String, Value>) -> Roles {
+    fn rights(&self, claims: &Map<String, Value>) -> Result<(Roles, Permissions), Refusal> {
         let mut held = role_claim::roles(claims, &self.role_claim, Shape::One);
         held.extend(role_claim::roles(claims, &self.roles_claim, Shape::Array));
         // Drop empty roles (from an empty claim or a double space in a scope). They would match a role name that is
@@ -146,7 +152,16 @@ impl Claims {
         held.retain(|role| !role.is_empty());
         let [admin, read_write, read_only, write_only] =
             self.role_names.each_ref().map(|name| held.contains(&name.as_str()));
-        Roles { admin, read_write, read_only, write_only }
+        let roles = Roles { admin, read_write, read_only, write_only };
+        if roles.allow(Access::ReadWrite) {
+            return Ok((roles, Permissions::default()));
+        }
+        // A role's configured name may look like a permission.
+        held.retain(|text| self.role_names.iter().all(|name| name.as_str() != *text));
+        match Permissions::among(held.into_iter()) {
+            None if !roles.allow(Access::AnyRole) => Err(Refusal::TooManyPermissions),
+            permissions => Ok((roles, permissions.unwrap_or_default())),
+        }
     }
 }
 

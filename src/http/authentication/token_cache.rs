@@ -62,7 +62,15 @@ mod tests {
     fn the_least_recently_shown_go_first_and_none_outlives_its_keys() {
         let tokens = TokenCache::new();
         let holds = (f64::NEG_INFINITY, f64::INFINITY);
-        let token = || Arc::new(Token { sub: None, roles: Roles::default(), binding: None, validity: holds });
+        let token = || {
+            Arc::new(Token {
+                sub: None,
+                roles: Roles::default(),
+                permissions: Default::default(),
+                binding: None,
+                validity: holds,
+            })
+        };
         let text = |nth: usize| format!("{nth:01000}");
         let count = BYTES_MAX / cost(&text(0));
         for nth in 0..count {

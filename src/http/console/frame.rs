@@ -169,6 +169,7 @@ impl IntoResponse for PageError {
         let why = match &self.0 {
             ApiError::BadRequest(text) => text.clone(),
             ApiError::TooLarge(limit) => limit.to_string(),
+            ApiError::Forbidden(why) => why.to_string(),
             ApiError::Broker(BrokerError::NotConnectedYet) => {
                 "The broker has not started yet. Its log and regent doctor say what it is waiting for.".to_owned()
             }

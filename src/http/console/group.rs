@@ -152,7 +152,7 @@ pub async fn switch_partition(state: AppState, visitor: Visitor, body: CommandBo
         _ => return Err(ApiError::BadRequest("Either pause or resume must name a partition.".to_owned()).into()),
     };
     let (broker, queue) = (state.broker()?, visitor.caller.queue(&selection.queue));
-    let notice = match broker.group_admin().switch_partition(&selection.group, queue, partition, switch).await? {
+    let notice = match broker.group_admin().switch_partition(&selection.group, queue, partition, switch, true).await? {
         Switched::Done(_) => outcome(Health::Ok, &html! { "Partition " (partition) (done) }),
         Switched::Created(_) => outcome(
             Health::Warn,

@@ -10,11 +10,12 @@ use uuid::Uuid;
 use super::problems::ListedProblem;
 use crate::broker::reports::inspect::groups::{CursorLag, CursorList, GroupTotals, PartitionStates};
 use crate::broker::reports::problems::{Problem, ProblemFilter};
+use crate::http::access::Access;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::request::caller::Caller;
+use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, check_name};
 use crate::http::request::payloads::SeesPayloads;
-use crate::http::routes::parameters::{Kind, Parameter};
+use crate::http::routes::parameters::{Kind, Parameter, QUEUE};
 use crate::http::routes::{ResponseSpec, Route, route};
 use crate::http::schema::models::{Described, Rows, Time, models, reply};
 use crate::http::schema::{Schema, array, words};
@@ -24,7 +25,7 @@ use crate::input::duration;
 
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/consumer-groups" ReadOnly Tenant "List consumer groups, one row per group and queue" => all)
-        .query(&[&[Parameter::new("consumers", Kind::Boolean, "Also describe each group's consumers")]])
+        .query(&[&[QUEUE, Parameter::new("consumers", Kind::Boolean, "Also describe each group's consumers")]])
         .responses(&[ResponseSpec::new("200", "One row per consumer group and queue").of(array(&ConsumerGroup::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/lagging" ReadOnly Tenant "List the partitions on which a consumer group lags" => lagging)
         .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]])
@@ -190,15 +191,19 @@ type ProblemIndex<'a> = HashMap<(Option<&'a str>, Option<&'a str>), Vec<&'a Prob
 pub async fn all(
     state: AppState,
     caller: Caller,
+    credential: Credential,
     SeesPayloads(sees_payloads): SeesPayloads,
     query: Query,
 ) -> ApiResult {
+    let queue = query.name("queue")?;
     let totals = state.broker()?.group_list().totals(caller.tenant).await?;
     let with_consumers = query.boolean("consumers")? == Some(true);
     let problems = if with_consumers {
         let all = state.broker()?.problems();
         all.freshen(CHECK_WAIT).await;
         let mut problems = all.list(ProblemFilter::Tenant(caller.tenant), PROBLEMS_PER_KIND).await?;
+        // A problem without a queue can name any queue of the tenant.
+        problems.retain(|problem| problem.queue.is_some() || !credential.is_restricted(Access::ReadOnly));
         if sees_payloads {
             all.add_errors(&mut problems).await?;
         }
@@ -210,7 +215,8 @@ pub async fn all(
     for problem in &problems {
         index.entry((problem.queue.as_deref(), problem.group.as_deref())).or_default().push(problem);
     }
-    Ok(reply(&Rows::new(totals.iter().map(|group| row_of(group, with_consumers.then(|| consumers_of(group, &index)))))))
+    let listed = totals.iter().filter(|group| queue.is_none_or(|queue| group.queue == queue));
+    Ok(reply(&Rows::new(listed.map(|group| row_of(group, with_consumers.then(|| consumers_of(group, &index)))))))
 }
 
 fn consumers_of<'a>(totals: &'a GroupTotals, index: &ProblemIndex<'a>) -> GroupConsumers<'a> {

@@ -157,6 +157,13 @@ where
         Err(AdmissionError::Refused(refusal)) if guard.wants_html(&request) => {
             sign_in::form_for_refusal(&guard, refusal, &request)
         }
+        Err(AdmissionError::NeedsRole(_)) if guard.wants_html(&request) => {
+            sign_in::form_for_refusal(&guard, Refusal::Forbidden, &request)
+        }
+        Err(AdmissionError::NeedsRole(access)) => {
+            guard.note_refusal(&request, Refusal::Forbidden);
+            ApiError::missing(access.role()).into_response()
+        }
         Err(AdmissionError::Refused(refusal)) => {
             guard.note_refusal(&request, refusal);
             refusal.into_response()

@@ -4,6 +4,7 @@ mod components;
 
 use serde_json::{Map, Value, json};
 
+use crate::http::access::Permit;
 use crate::http::error::ERROR;
 use crate::http::routes::{ResponseSpec, Route};
 use crate::http::schema::{INTEGER, Name, Schema, TEXT};
@@ -12,6 +13,11 @@ use components::Components;
 const INTRODUCTION: &str = "A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol. \
     Later versions can add fields to any response. \
     If the broker separates tenants and the token does not name one, send the tenant's UUID in the `x-queen-tenant` header.";
+
+const TOKENS: &str = "Required if authentication is enabled. `x-access` gives the role that a route needs. \
+    A token without that role can use a route that has `x-permissions`, if it has those permissions for the request's queues and groups: \
+    `push:QUEUE`, `consume:QUEUE/GROUP` or `manage:QUEUE`. Each name can end in `*`, and `consume:QUEUE` means the default group. \
+    Permissions stand in the same claims as roles. A refusal has the code `missing_permission`, and `permission` names what is missing.";
 
 /// The error responses that any route can return, each with its name under `components/responses` in OpenAPI.
 const ERRORS: [(&str, ResponseSpec); 8] = [
@@ -24,7 +30,7 @@ const ERRORS: [(&str, ResponseSpec); 8] = [
         "Forbidden",
         ResponseSpec::new(
             "403",
-            "The token's role, the tenant's quota or the request's origin does not allow the request",
+            "The token's role or permissions, the tenant's quota or the request's origin do not allow the request",
         ),
     ),
     ("TooLarge", ResponseSpec::new("413", "The body is larger than the route accepts").of(TEXT).typed("text/plain")),
@@ -68,7 +74,7 @@ pub fn describe(routes: impl Iterator<Item = &'static Route>) -> Value {
         responses.insert(name.to_owned(), response(error, ERROR, &mut schemas));
     }
     let token = json!({"type": "http", "scheme": "bearer", "bearerFormat": "JWT",
-                       "description": "Required if authentication is enabled. `x-access` gives the role that a route needs"});
+                       "description": TOKENS});
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Regent", "description": INTRODUCTION, "version": env!("CARGO_PKG_VERSION")},
@@ -89,6 +95,9 @@ fn operation(route: &Route, schemas: &mut Components) -> Value {
         "x-audited": route.is_audited(),
         "x-scope": route.scope.into_str(),
     });
+    if let Some(permit) = Permit::of(route.method.into_str(), route.path) {
+        operation["x-permissions"] = json!(permit.actions());
+    }
     if let Some((schema, required)) = route.body {
         let content = json!({"application/json": {"schema": schemas.convert(schema)}});
         operation["requestBody"] = json!({"required": required, "content": content});

@@ -30,6 +30,9 @@ models! {
         /// The most privileged role.
         role: Option<&'a str> = nullable(&ROLE),
         roles: Vec<&'a str> = array(&ROLE),
+        /// What the token may do beyond its roles, such as `push:orders`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        permissions: Option<Vec<String>>,
         /// The tenant that the token names; `*` for all tenants.
         tenant: Option<String>,
         /// False if the broker ignores the tenant header, and serves only the default tenant.
@@ -75,6 +78,7 @@ fn identity(token: Option<&Token>, multi_tenant: bool) -> Identity<'_> {
         user: token.and_then(|token| token.sub.as_deref()),
         role,
         roles,
+        permissions: token.map(|token| token.permissions.texts()).filter(|texts| !texts.is_empty()),
         tenant,
         multi_tenant,
         clusters,

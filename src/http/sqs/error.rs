@@ -146,6 +146,7 @@ impl From<ApiError> for SqsError {
         match error {
             ApiError::BadRequest(why) => invalid(why),
             ApiError::TooLarge(limit) => invalid(limit.to_string()),
+            ApiError::Forbidden(why) => invalid(why.to_string()),
             ApiError::Broker(error) => error.into(),
         }
     }

@@ -123,7 +123,7 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
     let kind = kind(fields)?;
     if op == "cancel" {
         let txn = fields.txn.non_null().map(|_| text(fields.txn, "txn")).transpose()?;
-        return Ok(Operation::Cancel { name, txn, kind });
+        return Ok(Operation::Cancel { name, txn, kind, owner: None });
     }
     let repeat = repeat(fields)?;
     let (starts_at, delay) = due(fields, repeat.is_some(), limits)?;

@@ -18,11 +18,10 @@ use uuid::Uuid;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::push::Producer;
-use crate::broker::timers::{Operation, Replaces, Status, TimerName, TimerResult, TimerRow};
+use crate::broker::timers::{Operation, Status, TimerName, TimerResult, TimerRow};
 use crate::broker::transaction::{self, StateOperations};
 use crate::config::TimersConfig;
 use crate::http::access::Access;
-use crate::http::authentication::refusal::Refusal;
 use crate::http::error::{ApiError, ApiResult, count};
 use crate::http::json::timestamp;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
@@ -30,6 +29,7 @@ use crate::http::kv::denial::denied;
 use crate::http::kv::schemas::STATE_ERROR;
 use crate::http::kv::{LIMITED, StateResult, broker_error_response, state_error_response, working_bytes};
 use crate::http::names::check_declared;
+use crate::http::permits;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
@@ -157,22 +157,17 @@ pub async fn call(
 ) -> StateResult {
     let body = body.map_err(api_error_response)?;
     let mut operations = operations(&body, &state.state_limits.timers).map_err(refuse)?;
-    // A `write-only` token may only schedule timers and replace its own. Cancelling requires `read-write`.
-    if !credential.has_level(Access::ReadWrite) {
-        for operation in &mut operations {
-            match operation {
-                Operation::Cancel { .. } => return Err(Refusal::Forbidden.into_response()),
-                Operation::Schedule { replaces, .. } => *replaces = Replaces::Own,
-            }
-        }
+    if credential.is_restricted(Access::ReadWrite) {
+        permits::restrict_timers(&credential, &mut operations).map_err(api_error_response)?;
     }
-    let (results, held) = execute(&state, caller, credential.sub(), operations, body.held).await?;
+    let (results, held) = execute(&state, caller, &credential, operations, body.held).await?;
     Ok(reserved_json(json!({"results": results}).to_string().into_bytes(), held))
 }
 
 pub async fn cancel(
     state: AppState,
     caller: Caller,
+    credential: Credential,
     Path((queue, key)): Path<(String, String)>,
     query: ApiResult<Query>,
 ) -> StateResult {
@@ -180,7 +175,9 @@ pub async fn cancel(
     let txn = query.text("txn").map(str::to_owned);
     let name = name(queue, key).map_err(refuse)?;
     let held = state.memory.take(Purpose::Request, 1024).await.map_err(fail)?;
-    let (results, _) = execute(&state, caller, None, vec![Operation::Cancel { name, txn, kind: None }], held).await?;
+    let (results, _) =
+        execute(&state, caller, &credential, vec![Operation::Cancel { name, txn, kind: None, owner: None }], held)
+            .await?;
     Ok(Json(results.into_iter().next()).into_response())
 }
 
@@ -274,7 +271,7 @@ fn operations(body: &[u8], limits: &TimersConfig) -> Result<Vec<Operation>, Refu
 async fn execute(
     state: &AppState,
     caller: Caller,
-    sub: Option<&str>,
+    credential: &Credential,
     operations: Vec<Operation>,
     held: Held,
 ) -> Result<(Vec<Value>, Held), Response> {
@@ -287,10 +284,12 @@ async fn execute(
     }
     let bytes = working_bytes(&state_ops, &state.state_limits.keys);
     let held = state.memory.cover(held, Purpose::Request, bytes).await.map_err(fail)?;
-    let producer = Producer { tenant: caller.tenant, sub, held: &held };
+    let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let outcomes = match broker.change_timers(&state_ops, producer).await {
         Ok(Ok(outcomes)) => outcomes,
-        Ok(Err(transaction::Refusal::ForeignTimer)) => return Err(Refusal::Forbidden.into_response()),
+        Ok(Err(transaction::Refusal::ForeignTimer)) => {
+            return Err(credential.lacks_role(Access::ReadWrite).into_response());
+        }
         Ok(Err(refusal @ transaction::Refusal::TimerKind(_))) => {
             return Err(refuse(Refused { reason: refusal.reason(), detail: refusal.to_string() }));
         }

@@ -283,6 +283,7 @@ fn text_of(error: ApiError) -> String {
     match error {
         ApiError::BadRequest(text) => text,
         ApiError::TooLarge(limit) => limit.to_string(),
+        ApiError::Forbidden(why) => why.to_string(),
         ApiError::Broker(error) => error.to_string(),
     }
 }

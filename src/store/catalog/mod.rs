@@ -2,6 +2,7 @@
 
 pub(in crate::store) mod columns;
 pub mod groups;
+pub mod holders;
 pub mod labels;
 pub(in crate::store) mod new_rows;
 pub mod owners;

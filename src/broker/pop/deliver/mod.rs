@@ -27,6 +27,7 @@ use crate::broker::ack::registry::unordered::MessagesGrant;
 use crate::broker::ack::undelivered::{LeaseReturns, Spent, Undelivered};
 use crate::broker::ack::unordered::Unordered;
 use crate::broker::ack::{AckPipeline, Fingerprint, LeaseGrant, Release};
+use crate::broker::catalog::holders::Holders;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -58,6 +59,7 @@ pub struct Deliverer {
     /// Keeps the granted leases in its registry, to speed up their acks.
     pub ack: AckPipeline,
     pub pacing: BatchTracker,
+    pub holders: Holders,
     pub setbacks: SetbackReads,
     pub follow_up_checks: FollowUpChecks,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
@@ -246,6 +248,9 @@ impl Deliverer {
         if request.wants_details {
             self.setbacks.add_to(&mut delivered).await?;
             delivered.iter_mut().for_each(|part| part.acks_may_wait = self.acks_may_wait(part));
+        }
+        if request.is_restricted {
+            delivered.iter().for_each(|part| self.holders.remember(part.span.claimed.partition, &part.span.queue));
         }
         // Register the lease before the response is sent, or its ack could arrive first.
         if !lease.is_unordered() {

@@ -361,7 +361,7 @@ impl PopPath {
             return Ok(Some(queue));
         }
         // Only the first attempt may create the queue, so that a waiting pop does not re-create a deleted queue.
-        let creates = is_first && request.scope.partition().is_none();
+        let creates = is_first && request.scope.partition().is_none() && !request.is_restricted;
         Box::pin(self.read_queue(request, name, creates)).await
     }
 
@@ -445,7 +445,7 @@ impl PopPath {
                     "{} is new on queue {queue}, and would repeat the jobs that {} has finished. Use that group, or \
                      state the new one's start: {starts}",
                     name(&request.group),
-                    name(&other)
+                    if request.is_restricted { "another group".to_owned() } else { name(&other) }
                 )));
             }
         }

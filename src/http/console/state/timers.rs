@@ -164,7 +164,7 @@ pub async fn cancel(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
     let name = name_in(&submitted(&body)?)?;
     let state_ops = Arc::new(StateOperations {
         kv: Vec::new(),
-        timers: vec![Operation::Cancel { name: name.clone(), txn: None, kind: None }],
+        timers: vec![Operation::Cancel { name: name.clone(), txn: None, kind: None, owner: None }],
     });
     let producer = Producer { tenant: visitor.caller.tenant, sub: None, held: &body.held };
     let notice = match state.broker()?.change_timers(&state_ops, producer).await?.as_deref() {

@@ -146,6 +146,7 @@ async fn receive(
         scope: Scope::Queue(visitor.caller.queue(required(form, "name")?).to_owned()),
         group: TEST_GROUP.to_owned(),
         by: credential.sub().map(Into::into),
+        is_restricted: false,
         sizes: Sizes { batch: 1, partitions: None },
         delegated: Delegated::default(),
         auto_ack: false,

@@ -53,6 +53,7 @@ impl AccessKey {
         Token {
             sub: Some(self.subject.into_boxed_str()).filter(|subject| !subject.is_empty()),
             roles: self.roles,
+            permissions: Default::default(),
             binding: Some(Binding::One(self.tenant)),
             validity: (f64::NEG_INFINITY, self.expires_at as f64),
         }
