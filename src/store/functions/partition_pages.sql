@@ -21,3 +21,12 @@ RETURNS SETOF queen.log_partitions LANGUAGE sql STABLE AS $$
     SELECT * FROM descent LIMIT size
 $$;
 GRANT EXECUTE ON FUNCTION queen.descending_page TO PUBLIC;
+
+-- Returns a row if the partition may have unread messages for the group `g`.
+CREATE OR REPLACE FUNCTION queen.backlog_in(g queen.consumer_groups, part bigint, log_start bigint, last_offset bigint, last_write_at timestamptz)
+RETURNS TABLE (since timestamptz) LANGUAGE sql STABLE AS $$
+    SELECT last_write_at FROM (SELECT (SELECT committed FROM queen.cursor_by_key(part, g.id)) WHERE last_offset >= log_start OFFSET 0) c
+    WHERE coalesce(c.committed < last_offset,
+        g.mode IS DISTINCT FROM 'new' OR last_write_at >= queen.start_time(g.subscribed_at, g.registered_at) - interval '1 minute')
+$$;
+GRANT EXECUTE ON FUNCTION queen.backlog_in TO PUBLIC;

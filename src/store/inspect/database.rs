@@ -3,13 +3,13 @@
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
+use sqlx::AssertSqlSafe;
 
 use crate::ids::{QueueId, TenantId};
-use crate::store::catalog::columns::partition_created_at;
+use crate::store::Store;
 use crate::store::catalog::queues::QueueFilter;
-use crate::store::dead_letters::reasons::reason_start;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, optional_name};
+use crate::store::statement::sql_file;
 
 /// The maximum number of rows in each list of the `postgres-stats` report.
 const TABLES_MAX: i64 = 200;
@@ -76,83 +76,35 @@ impl Store {
         to: DateTime<Utc>,
         unit: &str,
     ) -> StoreResult<Vec<(DateTime<Utc>, i64)>> {
-        sqlx::query_as(concat!(
-            "SELECT date_trunc($6, s.created_at, 'UTC') AS bucket, sum(s.message_count)::bigint FROM ( \
-               SELECT s.created_at, s.message_count FROM ( \
-                 SELECT p.id, p.log_start FROM queen.queues q JOIN queen.log_partitions p ON p.queue_id = q.id \
-                 WHERE q.tenant = $10 AND ",
-            optional_name!("q.name", "$1"),
-            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
-                   AND p.last_offset >= p.log_start AND p.last_write_at >= $4 AND ",
-            partition_created_at!(),
-            " < $5 LIMIT $7) p \
-               CROSS JOIN LATERAL ( \
-                 SELECT s.created_at, s.message_count FROM queen.log_segments s \
-                 WHERE s.partition_id = p.id AND s.base_offset >= p.log_start ORDER BY s.base_offset DESC LIMIT $8) s \
-               WHERE s.created_at >= $4 AND s.created_at < $5 LIMIT $9) s \
-             GROUP BY 1 ORDER BY 1",
-        ))
-        .bind(&filter.queue)
-        .bind(&filter.namespace)
-        .bind(&filter.task)
-        .bind(from)
-        .bind(to)
-        .bind(unit)
-        .bind(AGE_PARTITIONS_MAX)
-        .bind(AGE_SEGMENTS_PER_PARTITION_MAX)
-        .bind(AGE_SEGMENTS_MAX)
-        .bind(filter.tenant.0)
-        .fetch_all(&self.pool)
-        .timed("counting messages by age")
-        .await
+        sqlx::query_as(sql_file!("messages_by_age"))
+            .bind(&filter.queue)
+            .bind(&filter.namespace)
+            .bind(&filter.task)
+            .bind(from)
+            .bind(to)
+            .bind(unit)
+            .bind(AGE_PARTITIONS_MAX)
+            .bind(AGE_SEGMENTS_PER_PARTITION_MAX)
+            .bind(AGE_SEGMENTS_MAX)
+            .bind(filter.tenant.0)
+            .fetch_all(&self.pool)
+            .timed("counting messages by age")
+            .await
     }
 
     /// Counts the recently written and recently created partitions of the `limit` queues that have the most partitions.
     /// It scans all partitions of those queues.
     pub async fn queue_liveness(&self, filter: &QueueFilter, limit: i64) -> StoreResult<Vec<QueueLiveness>> {
-        sqlx::query_as(concat!(
-            "SELECT q.name AS queue, q.namespace, q.task, q.pending, p.* FROM ( \
-               SELECT q.id, q.name, q.namespace, q.task, coalesce(s.pending, 0) AS pending, \
-                 coalesce(s.partitions, 0) AS known FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-               WHERE q.tenant = $5 AND ",
-            optional_name!("q.name", "$1"),
-            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
-               ORDER BY known DESC, q.name LIMIT $4) q \
-             CROSS JOIN LATERAL ( \
-               SELECT count(*) AS partitions, \
-                 count(*) FILTER (WHERE written AND last_write_at > statement_timestamp() - interval '1 hour') AS live_1h, \
-                 count(*) FILTER (WHERE written AND last_write_at > statement_timestamp() - interval '1 day') AS live_24h, \
-                 count(*) FILTER (WHERE written AND last_write_at > statement_timestamp() - interval '7 days') AS live_7d, \
-                 count(*) FILTER (WHERE created_at > statement_timestamp() - interval '1 day') AS created_24h, \
-                 min(last_write_at) FILTER (WHERE written) AS oldest_write_at, \
-                 max(last_write_at) FILTER (WHERE written) AS newest_write_at \
-               FROM (SELECT *, last_offset >= coalesce(initial_offset, 0) AS written \
-                 FROM queen.log_partitions WHERE queue_id = q.id) p) p \
-             ORDER BY p.partitions DESC, q.name"
-        ))
-        .bind(&filter.queue)
-        .bind(&filter.namespace)
-        .bind(&filter.task)
-        .bind(limit)
-        .bind(filter.tenant.0)
-        .fetch_all(&self.pool)
-        .timed("partition liveness")
-        .await
+        let query = sqlx::query_as(sql_file!("queue_liveness")).bind(&filter.queue).bind(&filter.namespace);
+        let query = query.bind(&filter.task).bind(limit).bind(filter.tenant.0);
+        query.fetch_all(&self.pool).timed("partition liveness").await
     }
 
     /// The newest dead letters of a queue.
     pub async fn letter_samples(&self, queue: QueueId, limit: i64) -> StoreResult<Vec<LetterSample>> {
-        sqlx::query_as(concat!(
-            "SELECT ",
-            reason_start!("reason", "4096"),
-            " AS reason, group_name, retry_count, failed_at, octet_length(payload) AS bytes \
-             FROM queen.dead_letters WHERE queue_id = $1 ORDER BY failed_at DESC, id DESC LIMIT $2",
-        ))
-        .bind(queue.0)
-        .bind(limit)
-        .fetch_all(&self.pool)
-        .timed("sampling dead letters")
-        .await
+        let sql = "SELECT queen.reason_start(reason, 4096) AS reason, group_name, retry_count, failed_at, octet_length(payload) AS bytes \
+             FROM queen.dead_letters WHERE queue_id = $1 ORDER BY failed_at DESC, id DESC LIMIT $2";
+        sqlx::query_as(sql).bind(queue.0).bind(limit).fetch_all(&self.pool).timed("sampling dead letters").await
     }
 
     /// Counts the consumer groups that have subscribed to each queue.
@@ -167,89 +119,78 @@ impl Store {
 
     /// Returns the start of each stored reason among the tenant's newest `sample` dead letters, with its count.
     pub async fn count_reasons(&self, tenant: TenantId, sample: i64, chars: i32) -> StoreResult<Vec<(String, i64)>> {
-        sqlx::query_as(concat!(
-            "SELECT d.reason, count(*) FROM (SELECT ",
-            reason_start!("reason", "$2"),
-            " AS reason FROM queen.dead_letters WHERE tenant = $3 ORDER BY failed_at DESC, id DESC LIMIT $1) d GROUP BY 1",
-        ))
-        .bind(sample)
-        .bind(chars)
-        .bind(tenant.0)
-        .fetch_all(&self.pool)
-        .timed("sampling dead letters")
-        .await
+        let sql = "SELECT d.reason, count(*) FROM (SELECT queen.reason_start(reason, $2) AS reason FROM queen.dead_letters \
+             WHERE tenant = $3 ORDER BY failed_at DESC, id DESC LIMIT $1) d GROUP BY 1";
+        let query = sqlx::query_as(sql).bind(sample).bind(chars).bind(tenant.0);
+        query.fetch_all(&self.pool).timed("sampling dead letters").await
     }
 
     /// Reads PostgreSQL's statistics for this database.
     pub async fn database_report(&self) -> StoreResult<DatabaseReport> {
-        let list = async |sql: &'static str| -> StoreResult<Value> {
+        let list = async |rows: &'static str| -> StoreResult<Value> {
+            let sql = AssertSqlSafe(format!("SELECT coalesce(jsonb_agg(to_jsonb(r)), '[]') FROM ({rows} LIMIT $1) r"));
             sqlx::query_scalar(sql).bind(TABLES_MAX).fetch_one(&self.pool).timed("database report").await
         };
-        macro_rules! rows {
-            ($($part:literal),+) => {
-                concat!("SELECT coalesce(jsonb_agg(to_jsonb(r)), '[]') FROM (", $($part,)+ " LIMIT $1) r")
-            };
-        }
         let database = sqlx::query_scalar("SELECT current_database()::text");
         Ok(DatabaseReport {
             database: database.fetch_one(&self.pool).timed("database report").await?,
-            cache: list(rows!(
+            cache: list(
                 "SELECT blks_read AS \"blocksRead\", blks_hit AS \"blocksHit\", \
                    round(blks_hit / nullif(blks_hit + blks_read, 0)::numeric, 4)::float8 AS \"hitRatio\", \
                    xact_commit AS commits, xact_rollback AS rollbacks, deadlocks, temp_bytes AS \"tempBytes\", \
                    numbackends AS connections, split_part(current_setting('server_version'), ' ', 1) AS version \
-                 FROM pg_stat_database WHERE datname = current_database()"
-            ))
+                 FROM pg_stat_database WHERE datname = current_database()",
+            )
             .await?,
-            table_cache: list(rows!(
+            table_cache: list(
                 "SELECT relname AS \"table\", heap_blks_read AS \"blocksRead\", heap_blks_hit AS \"blocksHit\", \
                    round(heap_blks_hit / nullif(heap_blks_hit + heap_blks_read, 0)::numeric, 4)::float8 AS \"hitRatio\" \
-                 FROM pg_statio_user_tables WHERE schemaname = 'queen' ORDER BY heap_blks_hit + heap_blks_read DESC"
-            ))
+                 FROM pg_statio_user_tables WHERE schemaname = 'queen' ORDER BY heap_blks_hit + heap_blks_read DESC",
+            )
             .await?,
-            index_cache: list(rows!(
+            index_cache: list(
                 "SELECT relname AS \"table\", indexrelname AS \"index\", idx_blks_read AS \"blocksRead\", \
                    idx_blks_hit AS \"blocksHit\", \
                    round(idx_blks_hit / nullif(idx_blks_hit + idx_blks_read, 0)::numeric, 4)::float8 AS \"hitRatio\" \
-                 FROM pg_statio_user_indexes WHERE schemaname = 'queen' ORDER BY idx_blks_hit + idx_blks_read DESC"
-            ))
+                 FROM pg_statio_user_indexes WHERE schemaname = 'queen' ORDER BY idx_blks_hit + idx_blks_read DESC",
+            )
             .await?,
-            active_queries: list(rows!(
+            active_queries: list(
                 "SELECT pid, state, round(extract(epoch FROM clock_timestamp() - query_start)::numeric, 3)::float8 \
                    AS \"durationSeconds\", wait_event_type AS \"waitEventType\", wait_event AS \"waitEvent\", \
                    left(query, 1000) AS query FROM pg_stat_activity \
                  WHERE datname = current_database() AND state = 'active' AND pid <> pg_backend_pid() \
-                   AND query_start < clock_timestamp() - interval '1 second' ORDER BY query_start"
-            ))
+                   AND query_start < clock_timestamp() - interval '1 second' ORDER BY query_start",
+            )
             .await?,
-            table_sizes: list(rows!(
+            table_sizes: list(
                 "SELECT c.relname AS \"table\", pg_total_relation_size(c.oid) AS \"totalBytes\", \
                    pg_relation_size(c.oid) AS \"tableBytes\", pg_indexes_size(c.oid) AS \"indexBytes\", \
                    c.reltuples::bigint AS \"estimatedRows\" \
-                 FROM pg_class c WHERE c.relnamespace = 'queen'::regnamespace AND c.relkind = 'r' ORDER BY 2 DESC"
-            ))
+                 FROM pg_class c WHERE c.relnamespace = 'queen'::regnamespace AND c.relkind = 'r' ORDER BY 2 DESC",
+            )
             .await?,
-            dead_tuples: list(rows!(
+            dead_tuples: list(
                 "SELECT relname AS \"table\", n_live_tup AS \"live\", n_dead_tup AS \"dead\" FROM pg_stat_user_tables \
-                 WHERE schemaname = 'queen' ORDER BY n_dead_tup DESC"
-            ))
+                 WHERE schemaname = 'queen' ORDER BY n_dead_tup DESC",
+            )
             .await?,
-            hot_updates: list(rows!(
+            hot_updates: list(
                 "SELECT relname AS \"table\", n_tup_upd AS \"updates\", n_tup_hot_upd AS \"hotUpdates\", \
                    round(n_tup_hot_upd / nullif(n_tup_upd, 0)::numeric, 4)::float8 AS \"hotRatio\" \
-                 FROM pg_stat_user_tables WHERE schemaname = 'queen' ORDER BY n_tup_upd DESC"
-            ))
+                 FROM pg_stat_user_tables WHERE schemaname = 'queen' ORDER BY n_tup_upd DESC",
+            )
             .await?,
-            autovacuum: list(rows!(
+            autovacuum: list(
                 "SELECT relname AS \"table\", last_vacuum AS \"lastVacuum\", last_autovacuum AS \"lastAutovacuum\", \
                    last_autoanalyze AS \"lastAutoanalyze\", autovacuum_count AS \"autovacuumCount\" \
-                 FROM pg_stat_user_tables WHERE schemaname = 'queen' ORDER BY relname"
-            ))
+                 FROM pg_stat_user_tables WHERE schemaname = 'queen' ORDER BY relname",
+            )
             .await?,
-            buffer_config: list(rows!(
+            buffer_config: list(
                 "SELECT name, setting, unit FROM pg_settings WHERE name IN ('shared_buffers', 'effective_cache_size', \
-                   'work_mem', 'maintenance_work_mem', 'wal_buffers', 'max_wal_size') ORDER BY name"
-            ))
+                   'work_mem', 'maintenance_work_mem', 'wal_buffers', 'max_wal_size') ORDER BY name",
+            )
             .await?,
         })
     }

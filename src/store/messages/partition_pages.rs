@@ -4,7 +4,6 @@ use sqlx::{FromRow, Row};
 
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
-use crate::store::catalog::positions::position_part;
 use crate::store::error::{During, StoreResult, Timed};
 
 /// A subquery `p` for one page of the partitions of queue `$1`, in name order. It returns up to `$3` partitions after
@@ -48,37 +47,28 @@ macro_rules! descending_page {
     };
 }
 
-/// A condition that partition `p` may have unread messages for group `g`, whose cursor `c` may be NULL.
-macro_rules! pending {
-    () => {
-        "p.last_offset >= p.log_start AND CASE WHEN c.partition_id IS NOT NULL THEN c.committed < p.last_offset \
-           ELSE g.mode IS DISTINCT FROM 'new' \
-             OR p.last_write_at >= queen.start_time(g.subscribed_at, g.registered_at) - interval '1 minute' END"
-    };
-}
-
 pub(in crate::store) use {descending_page, page_of_partitions};
 
-/// Builds a query that scans one page of the partitions of queue `$1`, with names between `$2` and `$5`. It returns the
-/// number of partitions read, the last name read, and the ids of the partitions that may have unread messages for group
-/// `$4`.
-macro_rules! scan_statement {
-    ($page:expr, $last:literal, $comparison:literal) => {
-        concat!(
-            "SELECT count(*), ",
-            $last,
-            ", array_agg(p.id ORDER BY p.name) FILTER (WHERE ",
-            pending!(),
-            ") FROM ",
-            $page,
-            "JOIN queen.consumer_groups g ON g.id = $4 ",
-            position_part!(join_cursor),
-            "WHERE coalesce(p.name ",
-            $comparison,
-            " $5, true)"
-        )
-    };
-}
+const DURING: &str = "paging partitions";
+
+/// Reads a page of the queue `$1` between the names `$2` and `$3`, from the top if `$6` is true. Returns the number of
+/// partitions read, the last name, and the partitions that may have unread messages for the group `$5`.
+const SCAN_PAGE: &str = "SELECT count(*), CASE WHEN $6 THEN min(p.name) ELSE max(p.name) END, \
+       array_agg(p.id ORDER BY p.name) FILTER (WHERE b.since IS NOT NULL) \
+     FROM (SELECT * FROM queen.consumer_groups WHERE id = $5 OFFSET 0) g, LATERAL ( \
+       SELECT * FROM queen.ascending_page($1, $2, $4) WHERE NOT $6 AND coalesce(name < $3, true) UNION ALL \
+       SELECT * FROM queen.descending_page($1, $3, $4, true) WHERE $6 AND coalesce(name > $2, true)) p \
+     LEFT JOIN queen.backlog_in(g, p.id, p.log_start, p.last_offset, p.last_write_at) b ON true";
+
+const PENDING_AMONG: &str = "SELECT p.id FROM (SELECT * FROM queen.consumer_groups WHERE id = $1 OFFSET 0) g, \
+       unnest($2::bigint[]) WITH ORDINALITY AS u (id, nth), queen.partition_by_id(u.id) p, \
+       queen.backlog_in(g, p.id, p.log_start, p.last_offset, p.last_write_at) b \
+     WHERE p.queue_id = g.queue_id ORDER BY u.nth";
+
+const FIRST_PARTITIONS: &str = "SELECT u.group_id, p.id, b.since IS NOT NULL AS pending \
+     FROM unnest($1::int[], $2::int[]) AS u (queue_id, group_id), \
+       LATERAL (SELECT * FROM queen.consumer_groups WHERE id = u.group_id OFFSET 0) g, queen.ascending_page(u.queue_id, NULL, $3) p \
+     LEFT JOIN queen.backlog_in(g, p.id, p.log_start, p.last_offset, p.last_write_at) b ON true";
 
 /// A partition, and whether a consumer group may have messages to pop from it.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -119,24 +109,13 @@ impl Store {
         unscanned: &Unscanned,
         limit: i64,
     ) -> StoreResult<PartitionPage> {
-        let mut rest = unscanned.clone();
-        let (sql, start, end) = if self.has_old_versions() {
-            let sql = scan_statement!(descending_page!("$1", "$2::text", "$3", "true"), "min(p.name)", ">");
-            (sql, &mut rest.before, &unscanned.after)
-        } else {
-            (scan_statement!(page_of_partitions!(), "max(p.name)", "<"), &mut rest.after, &unscanned.before)
-        };
-        let (walked, last, pending): (i64, Option<String>, Option<Vec<i64>>) = sqlx::query_as(sql)
-            .bind(queue.0)
-            .bind(start.as_deref())
-            .bind(limit)
-            .bind(group.0)
-            .bind(end.as_deref())
-            .fetch_one(&self.pool)
-            .timed("paging partitions")
-            .await?;
+        let (mut rest, descends) = (unscanned.clone(), self.has_old_versions());
+        let query = sqlx::query_as(SCAN_PAGE).bind(queue.0).bind(&unscanned.after).bind(&unscanned.before);
+        let query = query.bind(limit).bind(group.0).bind(descends);
+        let (walked, last, pending): (i64, Option<String>, Option<Vec<i64>>) =
+            query.fetch_one(&self.pool).timed(DURING).await?;
         if last.is_some() {
-            *start = last;
+            *(if descends { &mut rest.before } else { &mut rest.after }) = last;
         }
         let pending = pending.unwrap_or_default().into_iter().map(PartitionId).collect();
         Ok(PartitionPage { scanned: walked.unsigned_abs(), rest, pending })
@@ -144,22 +123,9 @@ impl Store {
 
     /// Returns those of the partitions in which the group may have unread messages, in the given order.
     pub async fn pending_among(&self, group: GroupId, partitions: &[PartitionId]) -> StoreResult<Vec<PartitionId>> {
-        let pending: Vec<i64> = sqlx::query_scalar(concat!(
-            "WITH g AS MATERIALIZED (SELECT * FROM queen.consumer_groups WHERE id = $1) \
-             SELECT p.id FROM g CROSS JOIN unnest($2::bigint[]) WITH ORDINALITY AS u (id, nth) \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
-            crate::store::newest!("id", "u.id"),
-            ") p ",
-            position_part!(join_cursor),
-            "WHERE p.queue_id = g.queue_id AND ",
-            pending!(),
-            " ORDER BY u.nth"
-        ))
-        .bind(group.0)
-        .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
-        .fetch_all(&self.pool)
-        .timed("paging partitions")
-        .await?;
+        let ids: Vec<i64> = partitions.iter().map(|partition| partition.0).collect();
+        let pending: Vec<i64> =
+            sqlx::query_scalar(PENDING_AMONG).bind(group.0).bind(ids).fetch_all(&self.pool).timed(DURING).await?;
         Ok(pending.into_iter().map(PartitionId).collect())
     }
 
@@ -171,25 +137,11 @@ impl Store {
         each: i64,
     ) -> StoreResult<Vec<(GroupId, PartitionCandidate)>> {
         let (queues, groups): (Vec<i32>, Vec<i32>) = groups.iter().map(|(queue, group)| (queue.0, group.0)).unzip();
-        let rows = sqlx::query(concat!(
-            "SELECT u.group_id, p.id, ",
-            pending!(),
-            " AS pending \
-             FROM unnest($1::int[], $2::int[]) AS u (queue_id, group_id) \
-             CROSS JOIN LATERAL ( \
-               SELECT *, u.group_id FROM queen.log_partitions WHERE queue_id = u.queue_id ORDER BY name LIMIT $3) p \
-             JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[u.group_id]) \
-             LEFT JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[p.id]) AND c.group_id = p.group_id"
-        ))
-        .bind(queues)
-        .bind(groups)
-        .bind(each)
-        .fetch_all(&self.pool)
-        .timed("paging partitions")
-        .await?;
+        let query = sqlx::query(FIRST_PARTITIONS).bind(queues).bind(groups).bind(each);
+        let rows = query.fetch_all(&self.pool).timed(DURING).await?;
         rows.iter()
             .map(|row| Ok((GroupId(row.try_get("group_id")?), PartitionCandidate::from_row(row)?)))
             .collect::<Result<_, _>>()
-            .during("paging partitions")
+            .during(DURING)
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 const DURING: &str = "compacting";
 const VACUUM_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -40,23 +41,7 @@ const FILE_SIZES: &str = "SELECT pg_relation_size(oid), pg_relation_size(reltoas
 
 /// Sums the live bytes of some pages, in the table itself and in its TOAST table.
 const LIVE_BYTES: &str = "SELECT coalesce(sum(90 + CASE WHEN bytes > 8000 THEN 0 ELSE bytes END), 0)::bigint, \
-       coalesce(sum(bytes) FILTER (WHERE bytes > 8000), 0)::bigint \
-     FROM (SELECT octet_length({column}) AS bytes FROM {table} WHERE ctid >= $1::text::tid AND ctid < $2::text::tid) t";
-
-/// Moves about 2 MB of the rows in some pages that are larger than `$3` and older than the transaction `$4`. Returns
-/// the numbers of rows that should move and that did. A frozen row keeps its `xmin`, so its age can wrap around to negative.
-const MOVE_ROWS: &str = "WITH found AS MATERIALIZED ( \
-       SELECT t.ctid AS place, p.place AS partition, sum(octet_length({column})) OVER (ORDER BY t.ctid) - octet_length({column}) AS before \
-       FROM {table} t, LATERAL (SELECT ctid AS place, queue_id FROM queen.log_partitions \
-         WHERE id BETWEEN t.partition_id AND t.partition_id ORDER BY id DESC LIMIT 1) p \
-       WHERE t.ctid >= $1::text::tid AND t.ctid < $2::text::tid AND octet_length({column}) > $3 \
-         AND age(t.xmin) NOT BETWEEN 0 AND age($4::text::xid) \
-         AND (SELECT NOT fenced FROM queen.queues WHERE id = p.queue_id)), \
-     gone AS (DELETE FROM {table} WHERE ctid = ANY (ARRAY( \
-         SELECT f.place FROM found f, LATERAL (SELECT FROM queen.log_partitions WHERE ctid = f.partition FOR NO KEY UPDATE SKIP LOCKED) p \
-         WHERE f.before < 2000000)) RETURNING *), \
-     moved AS (INSERT INTO {table} TABLE gone) \
-     SELECT (SELECT count(*) FROM found), (SELECT count(*) FROM gone)";
+       coalesce(sum(bytes) FILTER (WHERE bytes > 8000), 0)::bigint FROM queen.log_rows($1, $2, $3)";
 
 const HAS_OLDER_SNAPSHOT: &str = "SELECT EXISTS (SELECT FROM ( \
        SELECT backend_xmin FROM pg_stat_activity \
@@ -84,10 +69,6 @@ pub struct Compaction<'a> {
 
 async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> StoreResult<T> {
     timeout(limit, call.timed(DURING)).await.unwrap_or_else(|_| Err(StoreError::no_response(DURING)))
-}
-
-fn address(page: i64) -> String {
-    format!("({page},0)")
 }
 
 impl Store {
@@ -123,20 +104,15 @@ impl Compaction<'_> {
 
     /// Moves the rows of a vacuumed table towards its start, if that is possible and worthwhile. Returns whether it was.
     pub async fn move_rows(&mut self, table: &TableSize) -> StoreResult<bool> {
-        let column = match table.name.as_str() {
-            "log_segments" => "frames",
-            "log_txns" => "hashes",
-            _ => return Ok(false),
-        };
-        let for_table = |sql: &str| sql.replace("{table}", &table.sql_name).replace("{column}", column);
-        let (measure, step, limit) = (for_table(LIVE_BYTES), for_table(MOVE_ROWS), self.store.statement_max());
+        if !matches!(table.name.as_str(), "log_segments" | "log_txns") {
+            return Ok(false);
+        }
+        let limit = self.store.statement_max();
         let sizes = sqlx::query_as(FILE_SIZES).bind(&table.sql_name).fetch_one(&mut self.session);
         let (heap, toast, began): (i64, i64, String) = within(limit, sizes).await?;
         let (pages, mut live_heap, mut live_toast) = (heap / PAGE_BYTES, 0, 0);
         for first in (0..pages).step_by(MEASURE_PAGES as usize) {
-            let query = sqlx::query_as(AssertSqlSafe(measure.clone()))
-                .bind(address(first))
-                .bind(address(first + MEASURE_PAGES));
+            let query = sqlx::query_as(LIVE_BYTES).bind(&table.name).bind(first).bind(first + MEASURE_PAGES);
             let (inline, toasted): (i64, i64) = within(limit, query.fetch_one(&mut self.session)).await?;
             live_heap += inline;
             live_toast += toasted;
@@ -148,18 +124,18 @@ impl Compaction<'_> {
         let mut end = pages;
         while end > first_page {
             let larger_than = if end > kept_pages { -1 } else { 8_000 };
-            self.move_pages(&step, end, larger_than, &began).await?;
+            self.move_pages(&table.name, end, larger_than, &began).await?;
             end -= MOVE_PAGES;
         }
         Ok(pages > first_page)
     }
 
-    async fn move_pages(&mut self, sql: &str, end: i64, larger_than: i32, began: &str) -> StoreResult<()> {
+    async fn move_pages(&mut self, table: &str, end: i64, larger_than: i32, began: &str) -> StoreResult<()> {
         let mut attempts = 0;
         while attempts < BUSY_ATTEMPTS {
             let started = Instant::now();
-            let query = sqlx::query_as(AssertSqlSafe(sql.to_owned())).bind(address((end - MOVE_PAGES).max(0)));
-            let step = query.bind(address(end)).bind(larger_than).bind(began).fetch_one(&mut self.session);
+            let query = sqlx::query_as(sql_file!("move_rows")).bind(table).bind((end - MOVE_PAGES).max(0));
+            let step = query.bind(end).bind(larger_than).bind(began).fetch_one(&mut self.session);
             let (found, moved): (i64, i64) = within(self.store.statement_max(), step).await?;
             if found > 0 {
                 let backoff = self.busy_wait_left.min(BUSY_BACKOFF * attempts);

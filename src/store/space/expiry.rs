@@ -7,9 +7,8 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::catalog::positions::{position_of, positions};
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
+use crate::store::statement::sql_file;
 
 const DURING: &str = "finding due work";
 const PAGE_PARTITIONS: i64 = 500;
@@ -40,59 +39,6 @@ const DELETE_OLD_LETTERS: &str = "DELETE FROM queen.dead_letters WHERE ctid = AN
            OR queen.corrected_time(d.failed_at, d.version, now()) < q.cutoff) FOR UPDATE SKIP LOCKED) locked \
        LIMIT $2)) RETURNING queue_id";
 
-/// Marks the groups `$1` as used. To save writes, `used_at` may lag by 1% of the expiry time. It is never before the last
-/// reading of the clock, which may be behind for a moment.
-macro_rules! record_uses {
-    () => {
-        "INSERT INTO queen.group_uses (group_id, expiry_seconds, used_at) \
-         SELECT g.id, q.seconds, greatest(now(), (SELECT seen_at FROM queen.clock WHERE one)) FROM queen.consumer_groups g, \
-           LATERAL (SELECT group_expiry_seconds AS seconds FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
-         WHERE g.id = ANY ($1::int[]) AND q.seconds > 0 \
-           AND (SELECT used_at BETWEEN now() - make_interval(secs => q.seconds * 0.01) AND clock_timestamp() \
-             FROM queen.group_uses WHERE group_id = g.id) IS NOT TRUE \
-         ORDER BY g.id ON CONFLICT (group_id) DO UPDATE SET used_at = excluded.used_at, expiry_seconds = excluded.expiry_seconds"
-    };
-}
-
-const REPORT_WAITING: &str = concat!(
-    "WITH me AS (UPDATE queen.brokers SET uses_reported_at = now(), serving_since = CASE \
-       WHEN $3 AND uses_reported_at BETWEEN now() - interval '10 seconds' AND now() THEN serving_since ELSE now() END WHERE id = $2) ",
-    record_uses!()
-);
-
-/// SQL for the longest `groupExpirySeconds` that can be judged now, or NULL if some broker is not reporting.
-///
-/// Consumers get the expiry time to return after an interruption, but at most a minute if it affected only some
-/// brokers, and ten minutes otherwise. A silent broker counts for as long as a pop can wait on it.
-macro_rules! longest_observed {
-    () => {
-        "(SELECT least(CASE WHEN min(served) < 60 THEN min(served) END, CASE WHEN max(served) < 600 THEN max(served) END, 'infinity') \
-          FROM queen.brokers b, LATERAL (SELECT date_part('epoch', now() - b.serving_since) - 2 AS served) s \
-          WHERE b.last_seen > now() - interval '10 minutes' \
-          HAVING bool_and((b.uses_reported_at BETWEEN now() - interval '3 seconds' AND clock_timestamp()) IS TRUE))"
-    };
-}
-
-/// A `FROM` list and a condition for the groups `g` that expire if they were last used before `q.idle_before`.
-///
-/// The margin covers the lag of `used_at`. A pop by label shows only in its subscription, which is renewed each minute.
-macro_rules! expiring_groups {
-    () => {
-        concat!(
-            " queen.group_uses u, LATERAL (SELECT * FROM queen.consumer_groups WHERE id = u.group_id OFFSET 0) g, \
-               LATERAL (SELECT *, now() - make_interval(secs => group_expiry_seconds * 1.02 + 3) AS idle_before \
-                 FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
-             WHERE q.group_expiry_seconds = u.expiry_seconds AND NOT q.fenced AND q.paused_at IS NULL AND g.name <> ALL (q.paused_groups) \
-               AND (SELECT 1 FROM queen.label_subscriptions s WHERE s.tenant = q.tenant AND s.group_name = g.name \
-                 AND s.namespace IN ('', q.namespace) AND s.task IN ('', q.task) AND s.seen_at > q.idle_before - interval '2 minutes' LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.stream_queries s \
-                 WHERE s.tenant = q.tenant AND s.source_queue = q.name AND s.consumer_group = g.name LIMIT 1) IS NULL \
-               AND u.expiry_seconds <= ",
-            longest_observed!()
-        )
-    };
-}
-
 /// Deletes the rows of groups that are gone, cannot expire now, or may be dated by a wrong clock. Their idle time starts again later.
 const FORGET_USES: &str = "DELETE FROM queen.group_uses WHERE group_id = ANY (ARRAY( \
        SELECT group_id FROM queen.group_uses u WHERE greatest(used_at, checked_at) > clock_timestamp() \
@@ -108,50 +54,14 @@ const START_USES: &str = "INSERT INTO queen.group_uses (group_id, expiry_seconds
        AND (SELECT 1 FROM queen.group_uses WHERE group_id = g.id) IS NULL \
      ORDER BY g.id ON CONFLICT DO NOTHING";
 
-/// Takes the group that has been idle longest. Setting `checked_at` keeps other brokers away from it for a while.
-///
-/// A group is first taken after half of its time, to look for leases. Otherwise a consumer that has worked on one batch
-/// for the whole time could lose its group between the ack and the next pop.
-const TAKE_IDLE_GROUP: &str = concat!(
-    "WITH idle AS MATERIALIZED (SELECT g.id, g.name, g.queue_id, q.tenant, q.name AS queue, u.used_at, \
-       u.checked_at > u.used_at AS is_due, q.retention_enabled AND q.completed_retention_seconds > 0 AS deletes_completed FROM",
-    expiring_groups!(),
-    " AND g.name <> $1 AND u.used_at < now() - make_interval(secs => u.expiry_seconds / 2 + 2) \
-         AND (u.checked_at <= u.used_at OR u.used_at < q.idle_before \
-           AND u.checked_at < now() - make_interval(secs => least(u.expiry_seconds / 2 + 1, 3600))) \
-       ORDER BY u.used_at, u.group_id LIMIT 1 FOR UPDATE OF u SKIP LOCKED) \
-     UPDATE queen.group_uses u SET checked_at = now() FROM idle i WHERE u.group_id = ANY (ARRAY[i.id]) RETURNING i.*"
-);
-
-/// One row for the group `$5`, or for each group if `$6` is true, and one without a group for the whole page.
-/// `held_at` is the latest time up to now at which the group `$5` had a paused partition or a delayed retry.
-const PROGRESS_IN_PAGE: &str = concat!(
-    "SELECT c.group_id, count(DISTINCT p.id) AS partitions, min(p.name) AS last, \
-       coalesce(sum(greatest(c.committed + 1 - p.log_start, 0)), 0)::bigint AS finished, \
-       bool_or(c.group_id = $5 AND (c.lease_expires_at > now() AND c.worker_id IS NOT NULL OR c.message_leases > 0)) IS TRUE AS is_leased, \
-       max(least(h.until, now())) FILTER (WHERE h.until IS NOT NULL) AS held_at FROM ",
-    descending_page!("$1", "$2::text", "$3", "$4"),
-    "LEFT JOIN LATERAL (SELECT * FROM ",
-    position_of!("$5"),
-    " c WHERE NOT $6 UNION ALL SELECT * FROM ",
-    positions!(),
-    " c WHERE $6) c ON true \
-     LEFT JOIN LATERAL (SELECT greatest(c.paused_until, CASE WHEN c.handed_out IS NULL THEN c.not_before ELSE ( \
-         SELECT max(due_at) FILTER (WHERE lease_id IS NULL AND is_waiting IS NOT TRUE) FROM queen.deliveries \
-         WHERE partition_id = c.partition_id AND group_id = c.group_id AND log_offset > greatest(c.committed, p.log_start - 1)) END) AS until \
-       WHERE c.group_id = $5 OFFSET 0) h ON true GROUP BY ROLLUP (c.group_id)"
-);
-
 /// A pop updates the group's row in `queen.group_uses` before it claims, so it either prevents this deletion or finds
 /// the group gone. Locked rows are skipped, because they are in use.
-const DELETE_IDLE_GROUP: &str = concat!(
-    "WITH unused AS MATERIALIZED (SELECT u.group_id FROM",
-    expiring_groups!(),
-    " AND u.group_id = $1 AND u.used_at = $2 AND u.used_at < q.idle_before FOR UPDATE OF u SKIP LOCKED), \
+const DELETE_IDLE_GROUP: &str = "WITH unused AS MATERIALIZED ( \
+       SELECT u.group_id FROM queen.group_uses u, queen.expiring_group(u.group_id, u.expiry_seconds) g \
+       WHERE u.group_id = $1 AND u.used_at = $2 AND u.used_at < g.idle_before FOR UPDATE OF u SKIP LOCKED), \
      gone AS (DELETE FROM queen.consumer_groups WHERE id = ( \
        SELECT id FROM queen.consumer_groups WHERE id = (TABLE unused) FOR UPDATE SKIP LOCKED) RETURNING id, queue_id) \
-     INSERT INTO queen.removals (group_id, queue_id) TABLE gone"
-);
+     INSERT INTO queen.removals (group_id, queue_id) TABLE gone";
 
 const RECHECK_RETENTION: &str = "INSERT INTO queen.retention_rechecks (queue_id) \
      SELECT id FROM queen.queues WHERE id = ANY ($1) AND retention_enabled AND completed_retention_seconds > 0 ORDER BY id \
@@ -192,7 +102,7 @@ struct Progress {
 
 impl Store {
     pub async fn expiring(&self) -> StoreResult<Expiring> {
-        sqlx::query_as(options_in_use!()).fetch_one(&self.claims).timed(DURING).await
+        sqlx::query_as("SELECT * FROM queen.expiry_in_use()").fetch_one(&self.claims).timed(DURING).await
     }
 
     pub async fn queues_with_old_letters(&self) -> StoreResult<Vec<QueueId>> {
@@ -211,13 +121,14 @@ impl Store {
     }
 
     pub async fn record_group_use(&self, group: GroupId) -> StoreResult<()> {
-        sqlx::query(record_uses!()).bind(vec![group.0]).execute(&self.claims).timed(DURING).await.map(drop)
+        let query = sqlx::query(sql_file!("record_group_uses")).bind(vec![group.0]).bind(None::<Uuid>).bind(false);
+        query.execute(&self.claims).timed(DURING).await.map(drop)
     }
 
     /// Marks the groups with waiting pops as used, and records that this broker has reported them.
     pub async fn report_waiting_groups(&self, broker: Uuid, waiting: &[GroupId], is_serving: bool) -> StoreResult<()> {
         let waiting: Vec<i32> = waiting.iter().map(|group| group.0).collect();
-        let query = sqlx::query(REPORT_WAITING).bind(waiting).bind(broker).bind(is_serving);
+        let query = sqlx::query(sql_file!("record_group_uses")).bind(waiting).bind(broker).bind(is_serving);
         query.execute(&self.claims).timed(DURING).await.map(drop)
     }
 
@@ -230,7 +141,11 @@ impl Store {
     }
 
     pub async fn take_idle_group(&self) -> StoreResult<Option<IdleGroup>> {
-        sqlx::query_as(TAKE_IDLE_GROUP).bind(QUEUE_MODE_GROUP).fetch_optional(&self.claims).timed(DURING).await
+        sqlx::query_as(sql_file!("take_idle_group"))
+            .bind(QUEUE_MODE_GROUP)
+            .fetch_optional(&self.claims)
+            .timed(DURING)
+            .await
     }
 
     /// Deletes the group if it has expired and is still unused, and then returns its ids.
@@ -251,7 +166,8 @@ impl Store {
         let mut finished: HashMap<i32, i64> = HashMap::new();
         let (mut before, mut held_at) = (None::<String>, None);
         loop {
-            let query = sqlx::query_as(PROGRESS_IN_PAGE).bind(group.queue_id).bind(before).bind(PAGE_PARTITIONS);
+            let query =
+                sqlx::query_as(sql_file!("group_progress")).bind(group.queue_id).bind(before).bind(PAGE_PARTITIONS);
             let query = query.bind(self.has_old_versions()).bind(group.id).bind(compares);
             let rows: Vec<Progress> = query.fetch_all(&self.pool).timed(DURING).await?;
             if rows.iter().any(|row| row.is_leased) {

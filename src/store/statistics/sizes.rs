@@ -6,7 +6,6 @@
 use crate::ids::QueueId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
 
 /// The number of partitions that are measured together.
 const PAGE_PARTITIONS: i64 = 500;
@@ -73,11 +72,10 @@ impl SizeScan {
     }
 
     async fn read_partitions(&mut self, store: &Store) -> StoreResult<()> {
-        let page: Vec<(i64, String, i64, i64, i64)> = sqlx::query_as(concat!(
-            "SELECT p.id, p.name, coalesce(p.initial_offset, 0), p.log_start, p.last_offset FROM ",
-            descending_page!("$1", "$2::text", "$3", "$4"),
-            "ORDER BY p.name DESC"
-        ))
+        let page: Vec<(i64, String, i64, i64, i64)> = sqlx::query_as(
+            "SELECT id, name, coalesce(initial_offset, 0), log_start, last_offset \
+             FROM queen.descending_page($1, $2, $3, $4) ORDER BY name DESC",
+        )
         .bind(self.queue.0)
         .bind(self.before.as_deref())
         .bind(PAGE_PARTITIONS)
