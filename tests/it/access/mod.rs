@@ -11,6 +11,8 @@ mod imports;
 mod levels;
 mod limits;
 mod payloads;
+mod permissions;
+mod permitted_routes;
 mod published_keys;
 mod start;
 mod tenants;

@@ -44,6 +44,14 @@ async fn a_token_follows_the_settings_of_its_broker() {
     holder(&format!("--role admin --tenant {TENANT}")).get("/api/v1/system/limits").await.expect(403);
     holder("--role admin --all-tenants").get("/api/v1/system/limits").await.expect(200);
     assert!(token(&variables, 2, "--role admin").contains("--all-tenants"));
+    let producer = holder(&format!("--allow push:a%2Fb --allow consume:é* --tenant {TENANT}"));
+    producer.push_ids("a/b", "p", ["a"]).await;
+    producer.get("/api/v1/resources/queues").await.expect(403);
+    assert_eq!(producer.get("/auth/me").await.json()["permissions"], json!(["push:a%2Fb", "consume:%C3%A9*"]));
+    holder(&format!("--role read-only --allow push:q --tenant {TENANT}"))
+        .get("/api/v1/resources/queues")
+        .await
+        .expect(200);
 }
 
 #[test]
@@ -57,6 +65,10 @@ fn a_token_needs_a_role_and_a_secret_and_always_expires() {
     }
     for (variables, code, line, cause) in [
         (&[SECRET][..], 2, "", "--role"),
+        (&[SECRET], 2, "--allow pop:q", "consume:QUEUE/GROUP"),
+        (&[SECRET], 2, "--allow push:a/b", "%2F"),
+        (&[SECRET], 2, "--role read-write --allow push:q", "omit --role"),
+        (&[SECRET, ("JWT_ROLE_WRITE_ONLY", "push:q")], 1, "--allow push:q", "name of a role"),
         (&[SECRET], 2, "--role root", "read-write"),
         (&[SECRET], 2, "--role admin --expires-in 0", "at least 1s"),
         (&[SECRET], 2, "--role admin --expires-in 999999999999d", "too long"),
