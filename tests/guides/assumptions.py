@@ -77,7 +77,6 @@ ASSUMPTIONS = {
         before=f"{PUSH_ORDER}; regent context set production --url localhost:6633", after=ORDER_HAS_ARRIVED
     ),
     "docs/reference/export-format.md": Assumptions(before=f"{PUSH_ORDER}; regent export orders --output orders.jsonl"),
-    "docs/guides/jobs.md": Assumptions(after="curl localhost:6632/api/v1/resources/queues/images | jq -e '.options.ordered == false'"),
     "docs/operate/moving.md": Assumptions(
         flags=TENANCY,
         replacements=(
