@@ -22,6 +22,7 @@ from broker import Broker
 SETUPS = {"ts": "regent-client", "python": "regent_client", "go": "func main()"}
 # The guides leave these imports to the reader's editor, because Go refuses one that an example does not use.
 GO_PACKAGES = ("errors", "fmt", "strings", "time")
+SHARES_GO_SETUP = "[the lines of the recipes](recipes.md)"
 TIMEOUT_SECONDS = 120
 PRINTS = re.compile(r"(?://|#) Prints: (.*)")
 
@@ -39,14 +40,15 @@ def sections(page: str, language: str) -> dict[str, str]:
     """The code by heading. The setup comes first, even if it is empty."""
     found = {(packages.ROOT / page).read_text().partition("\n")[0].lstrip("# "): ""}
     for heading, its_language, text in pages.blocks(page):
-        # tests/first-run/examples runs the programs for Queen MQ's client.
-        if its_language == language and "from queen " not in text:
+        if its_language == language:
             found[heading] = found.get(heading, "") + text + "\n"
     return found
 
 
 def programs(page: str, language: str) -> Iterator[Program]:
     (_, setup), *others = sections(page, language).items()
+    if language == "go" and SHARES_GO_SETUP in (packages.ROOT / page).read_text():
+        setup = next(iter(sections("docs/guides/recipes.md", language).values()))
     if SETUPS[language] in setup:
         for number, (heading, text) in enumerate(others):
             yield Program(re.sub(r"\W", "_", f"{page}_{number}"), heading, setup + text)
