@@ -23,7 +23,7 @@ use crate::ids::{GroupId, LeaseId, PartitionId, QueueName, TenantId};
 use crate::store::cursors::acks::last_errors::LastError;
 use crate::store::database::connection::is_outcome_unknown;
 use crate::store::error::{During, StoreResult, Timed};
-pub use crate::store::messages::guarded::StagedKey;
+pub use crate::store::messages::append_statements::StagedKey;
 use crate::store::messages::segments::AppendTx;
 use crate::store::{Generation, Store};
 

@@ -20,7 +20,7 @@ use crate::broker::ready::Reservation;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::cursors::claims::general::Claimed;
-use crate::store::messages::guarded::{GuardedSegment, NewLease};
+use crate::store::messages::append_statements::{GuardedSegment, NewLease};
 use crate::store::messages::shared::{Placement, placement_of};
 
 /// A lease that a push takes for a waiting pop starts to run before the push commits. If the commit takes longer than

@@ -11,8 +11,8 @@
 pub mod destinations;
 mod direct;
 pub mod drain;
+mod fast_flush;
 pub mod flush;
-mod guarded;
 mod hand_over;
 pub mod job;
 pub mod meter;

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{Notify, oneshot};
 
+use super::fast_flush::{self, Attempt, GuardedFlush};
 use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
-use super::guarded::{self, Attempt, GuardedFlush};
 use super::job::{JobError, JobOutcome, Origin, PushJob};
 use super::side_flush::SideFlush;
 use crate::broker::ack::undelivered::LeaseReturns;
@@ -341,7 +341,7 @@ impl Shard {
             let ready = self.announcer.ready();
             let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails, ready.has_peers());
             let attempt =
-                guarded::flush(&self.store, ready, &self.returns, append, partitions, cached_min.take()).await?;
+                fast_flush::flush(&self.store, ready, &self.returns, append, partitions, cached_min.take()).await?;
             let GuardedFlush { stored, flushed, has_read, pops_served } = match (attempt, &mut side) {
                 (Attempt::Sent(sent), _) => sent,
                 (Attempt::Mixed(marks), Some(side)) => {
@@ -368,7 +368,8 @@ impl Shard {
             let started = Instant::now();
             let append =
                 GuardedAppend::new(&self.writing, &mut memory.hashes, tails, self.announcer.ready().has_peers());
-            if let Some((stored, flushed)) = Box::pin(guarded::flush_staged(&self.store, append, partitions)).await? {
+            if let Some((stored, flushed)) = Box::pin(fast_flush::flush_staged(&self.store, append, partitions)).await?
+            {
                 self.committed(stored, flushed, started);
             }
         }

@@ -1,4 +1,4 @@
-//! Reads partitions without locking them, so that a guarded append (`guarded.rs`) knows which state to expect.
+//! Reads partitions without locking them, so that a guarded append (`append_statements.rs`) knows which state to expect.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The variant of the guarded append (`guarded.rs`) for partitions that several writers share.
+//! The variant of the guarded append (`append_statements.rs`) for partitions that several writers share.
 //!
 //! A plain guard fails if another writer has appended. This statement instead locks the partition, compares the segment's
 //! hashes with those that the others have added, and stores the segment after them. The number of offsets by which the

@@ -1,5 +1,5 @@
 //! Writes messages to their partitions. Pushes, transactions, timers, replayed dead letters and spooled messages all
-//! use [`Append`]. The only exception is the single-statement push in `guarded.rs`.
+//! use [`Append`]. The only exception is the single-statement push in `without_lock.rs`.
 //!
 //! 1. `begin` locks the key-value entries and timers that the transaction changes, then the partitions in id order.
 //! 2. `look_up` finds the messages that are already stored (`lookup.rs`, `retries.rs`, `duplicates.rs`).
@@ -10,12 +10,12 @@
 
 mod creation;
 mod duplicates;
-mod guarded;
 mod lookup;
 mod order;
 mod originals;
 mod retries;
 mod tails;
+mod without_lock;
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -39,9 +39,9 @@ use crate::store::messages::segments::{AppendTx, AppendTxOptions, NewSegment};
 use crate::store::names::NameLock;
 use crate::store::{Store, StoreError, StoreResult};
 pub use duplicates::{Part, Partition, Stored};
-pub use guarded::GuardedAppend;
 pub use originals::Original;
 pub use tails::Tails;
+pub use without_lock::GuardedAppend;
 
 /// The settings and shared caches that every writer of messages needs.
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
 //! Caches each partition's last offset after a push worker has written to it. The worker's next write can then be one
-//! statement, which succeeds only if that offset is unchanged (`guarded.rs`).
+//! statement, which succeeds only if that offset is unchanged (`without_lock.rs`).
 //!
 //! That statement is wasted if another writer has appended in between. A worker that expects other writers therefore
 //! uses the shared append, which tolerates them, but costs PostgreSQL more.

@@ -8,7 +8,7 @@
 //! # Staying complete
 //!
 //! Each push worker, transaction worker and timer task has its own [`DedupMemory`]. It uses the cache while it holds the
-//! partition's row lock. The exception is `append/guarded.rs`, whose statement verifies that the partition is unchanged.
+//! partition's row lock. The exception is `append/without_lock.rs`, whose statement verifies that the partition is unchanged.
 //!
 //! For each partition, the cache covers one range of offsets (`partition.rs`). [`DedupMemory::gap`] names the next step by which to extend
 //! it: first over the messages that other writers have added, and then back to the start of the window, as far as the budget allows.

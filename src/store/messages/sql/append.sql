@@ -1,7 +1,7 @@
 -- Stores one segment per partition in a single autocommit statement, if the partition is still as the broker expects.
 -- Returns a row for each partition that was written. `row_addresses.rs` explains the lookups by `ctid`.
 --
--- Six variables select the variant (`guarded.rs`). `registers` excludes `shared`. `registers` and `lists` need `hands_over`.
+-- Six variables select the variant (`append_statements.rs`). `registers` excludes `shared`. `registers` and `lists` need `hands_over`.
 --   `hands_over`  Also leases the new messages to waiting pops, and returns a row with `attempt` set for each lease.
 --   `lists`       Also writes the row of `queen.leases` for each lease whose id can cover several partitions.
 --   `registers`   Also accepts partitions that are new or that retention has emptied, and registers them for retention.

@@ -1,5 +1,5 @@
 //! Stores pushes with a compare-and-set (the *guarded* statement), instead of locking the partitions first.
-//! `messages/append/guarded.rs` explains when that is possible.
+//! `messages/append/without_lock.rs` explains when that is possible.
 
 use smallvec::SmallVec;
 

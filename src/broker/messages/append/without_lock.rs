@@ -22,7 +22,7 @@ use crate::broker::messages::meter::meter;
 use crate::broker::messages::packed::{Packed, StagedOrder};
 use crate::broker::messages::segment::{Frames, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
 use crate::ids::{Offset, PartitionId};
-use crate::store::messages::guarded::{GuardedSegment, NewLease, StagedKey};
+use crate::store::messages::append_statements::{GuardedSegment, NewLease, StagedKey};
 use crate::store::messages::partition_reads::PartitionRead;
 use crate::store::messages::partitions::{LockedPartition, PartitionKey};
 use crate::store::messages::segments::{NewSegment, next_millisecond};
