@@ -3,14 +3,12 @@
 //! The statement checks the lease and the cursor's previous position, so it takes effect at most once, even if it is
 //! sent again.
 
-use std::sync::OnceLock;
-
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::row_addresses::{HotRow, RowAddress};
-use crate::store::statement::{Parameters, compact, positional_row, variant};
+use crate::store::statement::{Parameters, positional_row, sql_file};
 
 /// An upper estimate of the bytes that one cursor adds to the parameters.
 const ROW_BYTES: usize = 128;
@@ -47,21 +45,12 @@ pub enum OnLocked {
     Avoid,
 }
 
-/// The variant of `sql/advance.sql` that treats locked cursors in this way.
-pub(in crate::store) fn advance_sql(on_locked: OnLocked) -> &'static str {
-    static VARIANTS: [OnceLock<String>; 3] = [const { OnceLock::new() }; 3];
-    VARIANTS[on_locked as usize].get_or_init(|| {
-        let variables = [("locks", on_locked != OnLocked::Avoid), ("waits", on_locked == OnLocked::Wait)];
-        compact(&variant(include_str!("sql/advance.sql"), &variables))
-    })
-}
-
 impl Store {
     /// Acknowledges whole batches in one durable statement, by moving each cursor to the end of its leased batch.
     /// Returns for each of `rows` whether its cursor moved. A cursor whose lease has changed does not move.
     pub async fn advance(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
         let mut advanced = vec![false; rows.len()];
-        let sql = advance_sql(on_locked);
+        let sql = sql_file!("advance");
         let mut sorted: Vec<(usize, &PositionalAdvance)> = rows.iter().enumerate().collect();
         sorted.sort_unstable_by_key(|(_, r)| (r.partition, r.group));
         let each = || sorted.iter().map(|(_, row)| *row);
@@ -74,7 +63,8 @@ impl Store {
             .array(each().map(|r| r.committed.0))
             .array(each().map(|r| r.batch_end.0))
             .array(each().map(|r| self.addresses.get(HotRow::Partition(r.partition))))
-            .array(each().map(|r| self.addresses.get(HotRow::Cursor(r.partition, r.group))));
+            .array(each().map(|r| self.addresses.get(HotRow::Cursor(r.partition, r.group))))
+            .value((on_locked != OnLocked::Avoid).then_some(on_locked == OnLocked::Wait));
         let result: Result<Vec<AdvancedRow>, _> = parameters.fetch(sql, &mut connection).timed("ack flush").await;
         if matches!(result, Err(StoreError::Refused { .. })) {
             // PostgreSQL sends the error before it rolls back and releases its locks. A ping waits for that rollback,

@@ -2,14 +2,10 @@
 -- for each cursor that moved. The arrays are sorted by (partition, group), which is the lock order.
 -- `row_addresses.rs` explains the `ctid` lookups, the check of `xmax` and the lock timeout.
 --
--- Two variables select what happens to a cursor that another transaction has locked (`OnLocked` in `advances.rs`):
---   neither          The statement leaves out the cursors that appear to be locked.
---   `locks`          It detects locked cursors exactly, with `SKIP LOCKED`, and leaves them out.
---   `locks`, `waits` It waits. A cursor that changes meanwhile, for example because its lease is extended, is left out.
---
 --   $1 partition_ids bigint[]     $2 group_ids int[]           $3 lease_ids uuid[]
 --   $4 committed bigint[]         $5 batch_ends bigint[]       (both as they were when leased)
 --   $6 partition_ctids text[]     $7 cursor_ctids text[]       (hints, may be NULL)
+--   $8 waits boolean (whether to wait for a locked cursor, or skip it; NULL skips those that only appear to be locked)
 UPDATE queen.log_consumers c
 SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - c.committed), batch_retry_count = 0,
   batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, not_before = NULL, last_error = NULL,
@@ -31,25 +27,14 @@ FROM (
   ) AS u (partition_id, group_id, worker_id, committed, batch_end, partition_ctid, cursor_ctid, ord)
   -- The group must still exist, because the cursors of a deleted group remain for a while.
   WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups
-\if :locks
-    WHERE id = ANY ($2) AND NOT fenced))
-  OFFSET 0) u,
-  LATERAL (
-    SELECT ctid AS address FROM queen.log_consumers
-    WHERE ctid = u.cursor_row AND worker_id = u.worker_id AND committed = u.committed AND batch_end = u.batch_end
-  \if :waits
-    FOR NO KEY UPDATE) l
-  \else
-    FOR NO KEY UPDATE SKIP LOCKED) l
-  \endif
-WHERE c.ctid = l.address
-\else
-    WHERE id = ANY ($2) AND NOT fenced AND set_config('lock_timeout', '100ms', true) <> ''))
+    WHERE id = ANY ($2) AND NOT fenced AND ($8::boolean IS NOT NULL OR set_config('lock_timeout', '100ms', true) <> '')))
   OFFSET 0) u
-WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin)
-\endif
+WHERE c.ctid = u.cursor_row
+  -- The lease can expire during a wait for the lock, so `CASE` checks it afterwards.
+  AND CASE
+    WHEN CASE WHEN $8 IS NULL THEN c.xmax = '0' OR c.xmax = c.xmin ELSE queen.lock_leased_cursor(c.ctid, u.worker_id, $8) END
+    THEN c.lease_expires_at > clock_timestamp() END
   AND c.worker_id = u.worker_id AND c.committed = u.committed AND c.batch_end = u.batch_end
-  AND c.lease_expires_at > clock_timestamp()
   -- Skip the cursor if retention has deleted both a leased message and its hash. An ack by transaction id would fail in
   -- that case, and this statement must give the same result. An `autoAck` pop names no ids.
   AND (u.is_auto_ack OR coalesce(
