@@ -7,7 +7,6 @@ use sqlx::{FromRow, Row};
 use crate::ids::{Offset, PartitionId, TenantId, TransactionHash};
 use crate::store::dead_letters::reasons::{self, ReasonKey, reason_start};
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::messages::hashes::first_since;
 use crate::store::messages::segments::Span;
 use crate::store::{Store, optional_name};
 
@@ -126,9 +125,7 @@ macro_rules! select_runs {
             "SELECT t.partition_id, t.base_offset, t.created_at, t.count \
              FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS u (id, first_offset, last_offset) \
              CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = u.id LIMIT 1) p \
-             CROSS JOIN LATERAL (SELECT CASE WHEN p.last_write_at < $5 THEN p.last_offset + 1 ELSE (SELECT ",
-            first_since!("$5"),
-            " FROM (SELECT u.id AS partition_id, 0 AS from_offset, p.last_offset) u) END AS until) w \
+             CROSS JOIN LATERAL (SELECT CASE WHEN p.last_write_at < $5 THEN p.last_offset + 1 ELSE (SELECT * FROM queen.first_since(u.id, 0, p.last_offset, $5)) END AS until) w \
              CROSS JOIN LATERAL (",
             $rows,
             ") t WHERE t.created_at >= $4"

@@ -3,28 +3,32 @@
 //! The broker passes the state that it expects each partition to have, and segments are stored only where that state
 //! matches. The caller must store the others with the locking transaction in `segments.rs`.
 //!
-//! The same statement can also lease the new messages to a pop that is waiting for them, and create partitions. Its
-//! template (`sql/append.sql`) has variants, because PostgreSQL initializes even the unused parts of a plan on each
-//! execution.
-
-use std::sync::OnceLock;
+//! Each of the three statements can also lease the new messages to pops that are waiting for them:
+//!
+//! | Statement | Used for |
+//! |---|---|
+//! | `sql/append_guarded.sql` | A few partitions that exist and have messages |
+//! | `sql/append_general.sql` | New or emptied partitions, wide flushes, follow-ups, and messages from `queen.push` |
+//! | `sql/append_shared.sql` | Partitions that other writers may have extended (`shared.rs`) |
 
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::ids::{GroupId, LeaseId, LeaseScope, Offset, PartitionId};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::database::pool::Purpose;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{NewSegment, pack_hashes};
 use crate::store::messages::shared::{self, Placement, placement_of, shift_max};
-use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::row_addresses::{HotRow, RowAddress};
-use crate::store::statement::{Parameters, compact, positional_row, variant};
+use crate::store::statement::{Parameters, positional_row, sql_file};
 
 /// An upper estimate of the bytes that one segment adds to the insert's parameters, besides its messages and hashes.
 const ROW_BYTES: usize = 512;
+/// A wider flush uses the general statement. Its fixed cost no longer matters there, whereas a single partition that
+/// retention has emptied would need two more statements.
+const GUARDED_ROWS_MAX: usize = 16;
 
 /// A segment that is stored only if its partition and queue are still in the expected state.
 #[derive(Debug)]
@@ -89,48 +93,6 @@ positional_row! {
     }
 }
 
-/// The variants of the append statement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Append {
-    Plain,
-    /// Also leases the new messages to waiting pops.
-    HandOver,
-    /// Like `HandOver`, but also creates partitions, and registers new and emptied ones for retention.
-    Register,
-    /// Like `Plain`, but tolerates other writers (`shared.rs`).
-    Shared,
-    /// Like `Shared`, but also leases the new messages to waiting pops.
-    SharedHandOver,
-    /// Like `Plain`, for messages that were pushed from SQL.
-    Staged,
-}
-
-impl Append {
-    fn hands_over(self) -> bool {
-        !matches!(self, Append::Plain | Append::Shared | Append::Staged)
-    }
-
-    fn is_shared(self) -> bool {
-        matches!(self, Append::Shared | Append::SharedHandOver)
-    }
-
-    /// `lists` says whether a lease covers several partitions, and so needs a row in `queen.leases`.
-    pub(in crate::store) fn sql(self, lists: bool, follow_ups: bool) -> &'static str {
-        static VARIANTS: [OnceLock<String>; 24] = [const { OnceLock::new() }; 24];
-        VARIANTS[4 * self as usize + 2 * usize::from(follow_ups) + usize::from(lists)].get_or_init(|| {
-            let variables = [
-                ("hands_over", self.hands_over()),
-                ("lists", lists),
-                ("follow_ups", follow_ups),
-                ("registers", self == Append::Register),
-                ("shared", self.is_shared()),
-                ("staged", self == Append::Staged),
-            ];
-            compact(&variant(include_str!("sql/append.sql"), &variables))
-        })
-    }
-}
-
 impl Store {
     /// Durably stores each segment whose partition is still in the expected state, in one statement. `rows` and
     /// `leases` must be sorted by partition id, which is the lock order, with at most one entry per partition.
@@ -155,6 +117,41 @@ impl Store {
         if self.generation.current() != generation {
             return Ok(GuardedCommit::default());
         }
+        let mut parameters = self.common_parameters(rows, leases, not_before);
+        let mut commit = GuardedCommit::default();
+        let needs_general = |row: &GuardedSegment<'_>| !row.expected.is_listed || row.has_follow_ups;
+        let written: StoreResult<Vec<WrittenRow>> = if let Some(first_ids) = first_ids {
+            parameters
+                .array(first_ids.into_iter())
+                .array(rows.iter().map(|row| shift_max(row.segment.hashes.len(), rows.len())));
+            Box::pin(shared::append(parameters, &mut connection, &mut commit.placements)).timed("commit of push").await
+        } else {
+            let sql = if rows.len() > GUARDED_ROWS_MAX || !staged.is_empty() || rows.iter().any(needs_general) {
+                add_general_parameters(&mut parameters, rows, staged);
+                rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
+                sql_file!("append_general")
+            } else {
+                sql_file!("append_guarded")
+            };
+            parameters.fetch(sql, &mut connection).timed("commit of push").await
+        };
+        let written = match written {
+            // The lock timeout rolled the statement back, so report that nothing was stored. Usually another
+            // transaction had locked one of the cursors in `leases`, or the partition of staged messages.
+            Err(error) if error.is_lock_timeout() && !(leases.is_empty() && staged.is_empty()) => Vec::new(),
+            written => written?,
+        };
+        self.record_written(written, leases, &mut commit);
+        Ok(commit)
+    }
+
+    /// Encodes the parameters that `append_guarded.sql` describes, with which all three statements begin.
+    fn common_parameters(
+        &self,
+        rows: &[GuardedSegment<'_>],
+        leases: &[NewLease],
+        not_before: DateTime<Utc>,
+    ) -> Parameters {
         let segments = || rows.iter().map(|row| row.segment);
         // Collect the expected options of each queue. If two segments expect different options for the same queue, both
         // entries remain and the statement stores nothing.
@@ -166,14 +163,6 @@ impl Store {
         // Reserves the whole buffer in advance, because growing it would copy the messages several times.
         let mut parameters =
             Parameters::with_capacity(segments().map(|s| s.frames.len() + 16 * s.hashes.len() + ROW_BYTES).sum());
-        let append = match leases {
-            _ if !staged.is_empty() => Append::Staged,
-            [] if first_ids.is_some() => Append::Shared,
-            _ if first_ids.is_some() => Append::SharedHandOver,
-            _ if rows.iter().any(|row| !row.expected.is_listed) => Append::Register,
-            [] => Append::Plain,
-            _ => Append::HandOver,
-        };
         parameters
             .array(segments().map(|s| s.partition.0))
             .array(segments().map(|s| self.addresses.get(HotRow::Partition(s.partition))))
@@ -184,58 +173,21 @@ impl Store {
             .array(segments().map(|s| i32::try_from(s.body.len()).unwrap_or(i32::MAX)))
             .array(segments().map(|s| s.frames.as_slice()))
             .array(segments().map(|s| pack_hashes(&s.hashes)))
-            .array(segments().map(|s| s.id_times.span().map(|(from, _)| from)))
-            .array(segments().map(|s| s.id_times.span().map(|(_, until)| until)))
+            .array(segments().map(|s| s.id_times.span().unwrap_or_default().0))
+            .array(segments().map(|s| s.id_times.span().unwrap_or_default().1))
             .value(not_before)
             .array(queues.iter().map(|(id, ..)| *id))
             .array(queues.iter().map(|(_, window, _)| *window))
             .array(queues.iter().map(|(.., encrypts)| *encrypts));
-        if append.hands_over() {
-            let each = || segments().map(|segment| lease_on(leases, segment.partition));
-            let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
-            parameters
-                .array(each().map(|lease| Some(lease?.group.0)))
-                .array(each().map(|lease| address(lease?)))
-                .array(each().map(|lease| Some(lease?.lease_id.0)))
-                .array(each().map(|lease| Some(lease?.last.0)))
-                .array(each().map(|lease| Some(lease?.seconds as f64)));
-        }
-        if let Some((oldest, _)) = staged.first() {
-            parameters
-                .array(staged.iter().map(|(key, _)| key.id))
-                .array(staged.iter().map(|(key, _)| key.writer.to_string()))
-                .value(oldest.writer.to_string())
-                .array(staged.iter().map(|(_, partition)| partition.0));
-        } else if let Some(first_ids) = &first_ids {
-            parameters
-                .array(first_ids.iter().copied())
-                .array(segments().map(|s| shift_max(s.hashes.len(), rows.len())))
-                .value(LIST_MAX as i64);
-        } else if append == Append::Register {
-            let new_keys = || rows.iter().map(|row| row.expected.is_new.then_some(&row.expected.key));
-            parameters
-                .array(new_keys().map(|key| Some(key?.queue.0)))
-                .array(new_keys().map(|key| Some(key?.name.as_str())))
-                .value(LIST_MAX as i64);
-            rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
-        }
-        let lists = leases.iter().any(|lease| self.ids().scope_of(lease.lease_id) == LeaseScope::Many);
-        let sql = append.sql(lists, rows.iter().any(|row| row.has_follow_ups));
-        let mut commit = GuardedCommit::default();
-        let written: StoreResult<Vec<WrittenRow>> = if append.is_shared() {
-            let placements = &mut commit.placements;
-            Box::pin(shared::append(sql, parameters, &mut connection, placements)).timed("commit of push").await
-        } else {
-            parameters.fetch(sql, &mut connection).timed("commit of push").await
-        };
-        let written = match written {
-            // The lock timeout rolled the statement back, so report that nothing was stored. Usually another
-            // transaction had locked one of the cursors in `leases`, or the partition of staged messages.
-            Err(error) if error.is_lock_timeout() && (!leases.is_empty() || append == Append::Staged) => Vec::new(),
-            written => written?,
-        };
-        self.record_written(written, leases, &mut commit);
-        Ok(commit)
+        let each = || segments().filter(|_| !leases.is_empty()).map(|s| Some((s, lease_on(leases, s.partition)?)));
+        let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
+        parameters
+            .array(each().map(|leased| Some(leased?.1.group.0)))
+            .array(each().map(|leased| address(leased?.1)))
+            .array(each().map(|leased| Some(leased?.1.lease_id.0)))
+            .array(each().map(|leased| leased.map(|(s, lease)| (lease.last.0 - s.base_offset.0 + 1) as i32)))
+            .array(each().map(|leased| Some(leased?.1.seconds as f64)));
+        parameters
     }
 
     /// Adds the rows that an append has returned to `commit`, and caches their addresses.
@@ -265,6 +217,41 @@ impl Store {
     }
 }
 
+/// Adds the parameters that only `append_general.sql` has.
+fn add_general_parameters(
+    parameters: &mut Parameters,
+    rows: &[GuardedSegment<'_>],
+    staged: &[(StagedKey, PartitionId)],
+) {
+    let follows_staged =
+        if staged.is_empty() { rows.iter().any(|row| row.has_follow_ups).then_some(true) } else { Some(false) };
+    let has_new = rows.iter().any(|row| row.expected.is_new);
+    let new_keys = || rows.iter().filter(|_| has_new).map(|row| row.expected.is_new.then_some(&row.expected.key));
+    parameters
+        .value(follows_staged)
+        .array(new_keys().map(|key| Some(key?.queue.0)))
+        .array(new_keys().map(|key| Some(key?.name.as_str())))
+        .array(staged.iter().map(|(key, _)| key.id))
+        .array(staged.iter().map(|(key, _)| key.writer.to_string()))
+        .array(staged.iter().map(|(_, partition)| partition.0));
+}
+
 fn lease_on(leases: &[NewLease], partition: PartitionId) -> Option<&NewLease> {
     leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_general_append_only_adds_to_the_guarded_one() {
+        let guarded = sql_file!("append_guarded").replace("AND NOT queen.needs_listing(p, n.base)", "");
+        let guarded = guarded.replace("$15::boolean[], NULL", "$15::boolean[], $21::boolean");
+        let is_separator = |c: char| " (),".contains(c);
+        let mut general = sql_file!("append_general").split(is_separator);
+        for word in guarded.split(is_separator).filter(|word| !word.is_empty()) {
+            assert!(general.any(|other| other == word), "append_general.sql lacks {word}");
+        }
+    }
 }

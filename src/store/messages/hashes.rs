@@ -16,6 +16,7 @@ use crate::ids::{Offset, PartitionId, TransactionHash};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::messages::segments::{AppendTx, Span};
+use crate::store::statement::sql_file;
 
 /// A search reads at most this many offsets per statement, which bounds its duration and its memory.
 const SEARCH_STEP: i64 = 1 << 18;
@@ -58,57 +59,13 @@ pub struct HashesRead {
 /// The offsets at which each hash was found.
 pub type FoundHashes = HashMap<TransactionHash, Vec<Offset>>;
 
-/// A subquery for the first offset that was committed at or after `$at`, between `u.from_offset` and `u.last_offset`.
-/// It uses binary search, which works because commit times never decrease within a partition.
-macro_rules! first_since {
-    ($at:literal) => {
-        concat!(
-            "( \
-             WITH RECURSIVE search (low, high) AS ( \
-               SELECT coalesce((SELECT t.base_offset FROM queen.log_txns t WHERE t.partition_id = u.partition_id \
-                 AND t.base_offset >= u.from_offset ORDER BY t.base_offset LIMIT 1), u.last_offset + 1), u.last_offset + 1 \
-               UNION ALL \
-               SELECT CASE WHEN t.created_at >= ", $at, " THEN low ELSE t.base_offset + octet_length(t.hashes) / 16 END, \
-                 CASE WHEN t.created_at >= ", $at, " THEN greatest(t.base_offset, low) ELSE high END \
-               FROM search CROSS JOIN LATERAL ( \
-                 SELECT * FROM queen.log_txns t WHERE t.partition_id = u.partition_id AND t.base_offset <= (low + high) / 2 \
-                 ORDER BY t.base_offset DESC LIMIT 1) t \
-               WHERE low < high) \
-             SELECT min(high) FROM search)"
-        )
-    };
-}
-pub(in crate::store) use first_since;
-
-/// Returns at least one row for each span, in no particular order. If `$6` is set, it returns only the hashes of rows
-/// that contain these bytes.
-const READ_SPANS: &str = concat!(
-    "SELECT u.nth, u.start_offset, u.end_offset, u.earlier_at, u.partition_id, t.* \
-     FROM (SELECT u.*, \
-         (SELECT t.created_at FROM queen.log_txns t WHERE t.partition_id = u.partition_id AND t.base_offset < u.start_offset \
-          ORDER BY t.base_offset DESC LIMIT 1) AS earlier_at, \
-         greatest(u.last_offset + 1, (SELECT t.base_offset + octet_length(t.hashes) / 16 FROM queen.log_txns t \
-          WHERE t.partition_id = u.partition_id AND t.base_offset <= u.last_offset ORDER BY t.base_offset DESC LIMIT 1)) AS end_offset \
-       FROM (SELECT u.*, CASE WHEN u.last_offset - u.from_offset < 100 THEN coalesce(( \
-           SELECT t.base_offset FROM queen.log_txns t WHERE t.partition_id = u.partition_id AND t.created_at >= u.since \
-             AND t.base_offset BETWEEN u.from_offset AND u.last_offset ORDER BY t.base_offset LIMIT 1), u.last_offset + 1) ELSE ",
-    first_since!("u.since"),
-    " END AS start_offset \
-         FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::timestamptz[], $5::timestamptz[]) WITH ORDINALITY \
-           AS u (partition_id, from_offset, last_offset, since, dated_since, nth) OFFSET 0) u OFFSET 0) u \
-     LEFT JOIN LATERAL ( \
-       SELECT t.base_offset, t.hashes, t.dated, date_part('epoch', clock_timestamp() - t.created_at) AS age FROM queen.log_txns t \
-       WHERE t.partition_id = u.partition_id AND t.base_offset BETWEEN u.start_offset AND u.last_offset \
-         AND (NOT t.dated OR t.created_at >= u.dated_since) AND ($6::bytea IS NULL OR position($6 IN t.hashes) > 0) OFFSET 0) t ON true",
-);
-
 async fn read_spans(
     executor: impl PgExecutor<'_>,
     reads: &[HashesSince],
     only: Option<TransactionHash>,
 ) -> StoreResult<Vec<HashesRead>> {
     let of_span = |value: fn(&Span) -> i64| -> Vec<i64> { reads.iter().map(|read| value(&read.span)).collect() };
-    let rows = sqlx::query(READ_SPANS)
+    let rows = sqlx::query(sql_file!("read_hashes"))
         .bind(of_span(|span| span.partition.0))
         .bind(of_span(|span| span.first.0))
         .bind(of_span(|span| span.last.0))
@@ -199,26 +156,13 @@ impl AppendTx {
         wanted: &HashSet<TransactionHash>,
     ) -> StoreResult<Vec<StoredHashes>> {
         let of_span = |value: fn(&Span) -> i64| -> Vec<i64> { reads.iter().map(|(span, ..)| value(span)).collect() };
-        let query = sqlx::query(concat!(
-            "SELECT t.partition_id, t.base_offset, t.hashes, t.dated, \
-               extract(epoch FROM clock_timestamp() - t.created_at)::float8 AS age \
-             FROM (SELECT u.partition_id, ",
-            first_since!("u.since"),
-            " AS from_offset, ",
-            first_since!("u.until"),
-            " AS end_offset \
-               FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::timestamptz[], $5::timestamptz[]) \
-                 AS u (partition_id, from_offset, last_offset, since, until) OFFSET 0) u \
-             CROSS JOIN LATERAL ( \
-               SELECT * FROM queen.log_txns t WHERE t.partition_id = u.partition_id \
-                 AND t.base_offset >= u.from_offset AND t.base_offset < u.end_offset AND t.dated OFFSET 0) t",
-        ))
-        .bind(of_span(|span| span.partition.0))
-        .bind(of_span(|span| span.first.0))
-        .bind(of_span(|span| span.last.0))
-        .bind(reads.iter().map(|(_, since, _)| *since).collect::<Vec<_>>())
-        // The statement's upper bound is exclusive, so add the smallest step of a timestamp.
-        .bind(reads.iter().map(|(.., until)| *until + TimeDelta::microseconds(1)).collect::<Vec<_>>());
+        let query = sqlx::query(sql_file!("read_dated_hashes"))
+            .bind(of_span(|span| span.partition.0))
+            .bind(of_span(|span| span.first.0))
+            .bind(of_span(|span| span.last.0))
+            .bind(reads.iter().map(|(_, since, _)| *since).collect::<Vec<_>>())
+            // The statement's upper bound is exclusive, so add the smallest step of a timestamp.
+            .bind(reads.iter().map(|(.., until)| *until + TimeDelta::microseconds(1)).collect::<Vec<_>>());
         let mut found = Vec::new();
         let read = async {
             let mut rows = query.fetch(&mut *self.tx);
@@ -253,12 +197,9 @@ impl AppendTx {
 
     /// Returns, for each partition, the offset below which both the messages and their hashes are deleted.
     pub async fn forgotten_below(&mut self, partitions: &[PartitionId]) -> StoreResult<Vec<Offset>> {
-        let sql = concat!(
-            "SELECT coalesce((SELECT least(log_start, txns_start, (SELECT k.base_offset FROM queen.spool_hashes k \
-               WHERE k.partition_id = u.partition_id ORDER BY k.base_offset LIMIT 1)) FROM queen.log_partitions WHERE",
-            crate::store::newest!("id", "u.partition_id"),
-            "), 0) FROM unnest($1::bigint[]) WITH ORDINALITY AS u (partition_id, nth) ORDER BY u.nth"
-        );
+        let sql = "SELECT coalesce((SELECT least(log_start, txns_start, (SELECT k.base_offset FROM queen.spool_hashes k \
+               WHERE k.partition_id = u.partition_id ORDER BY k.base_offset LIMIT 1)) FROM queen.partition_by_id(u.partition_id)), 0) \
+             FROM unnest($1::bigint[]) WITH ORDINALITY AS u (partition_id, nth) ORDER BY u.nth";
         let ids: Vec<i64> = partitions.iter().map(|id| id.0).collect();
         let starts: Vec<i64> =
             sqlx::query_scalar(sql).bind(ids).fetch_all(&mut *self.tx).timed("deduplication probe").await?;

@@ -7,11 +7,9 @@ use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId, QueueId};
-use crate::store::catalog::new_rows::insert_partitions;
 use crate::store::error::{StoreError, StoreResult, Timed};
-use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::statement::{positional_row, sql_file};
-use crate::store::{Connection, Store, newest};
+use crate::store::{Connection, Store};
 
 /// Identifies a partition by its queue and name, before its id is known.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -108,34 +106,17 @@ impl Store {
     /// and uses this after repeated conflicts with other pushes. `keys` must be sorted. Deleted queues are skipped.
     pub async fn create_partitions(&self, keys: &[PartitionKey]) -> StoreResult<()> {
         let (queues, names): (Vec<i32>, Vec<&str>) = keys.iter().map(|k| (k.queue.0, k.name.as_str())).unzip();
-        // A partition that this snapshot shows is left out. If retention deleted it just now, the offset would be outdated.
-        sqlx::query(concat!(
-            "WITH kept AS MATERIALIZED (SELECT array_agg(id) AS ids, array_agg(initial_offset) AS bases FROM ( \
-               SELECT id, initial_offset FROM queen.queues WHERE id = ANY($1) \
-                 AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE) q), \
-             wanted AS MATERIALIZED ( \
-               SELECT nextval('queen.log_partitions_id_seq') AS id, u.queue AS queue_id, u.missing AS name, \
-                 k.bases[array_position(k.ids, u.queue)] AS base \
-               FROM kept k, unnest($1::int[], $2::text[]) AS u (queue, missing) \
-               WHERE u.queue = ANY (k.ids) AND (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue AND",
-            newest!("name", "u.missing"),
-            ") IS NULL) ",
-            insert_partitions!(
-                "wanted",
-                "last_offset, log_start, txns_start, initial_offset",
-                "base - 1, base, base, nullif(base, 0)"
-            )
-        ))
-        .bind(queues)
-        .bind(names)
-        .execute(&self.pool)
-        .timed("creating partitions")
-        .await?;
+        sqlx::query(sql_file!("create_partitions"))
+            .bind(queues)
+            .bind(names)
+            .execute(&self.pool)
+            .timed("creating partitions")
+            .await?;
         Ok(())
     }
 
     pub async fn find_partition(&self, queue: QueueId, name: &str) -> StoreResult<Option<PartitionId>> {
-        let sql = concat!("SELECT id FROM queen.log_partitions WHERE queue_id = $1 AND", newest!("name", "$2"));
+        let sql = "SELECT id FROM queen.partition_by_name($1, $2)";
         let query = sqlx::query_scalar(sql).bind(queue.0).bind(name);
         let id = query.fetch_optional(&self.pool).timed("finding a partition").await?;
         Ok(id.map(PartitionId))
@@ -148,11 +129,10 @@ impl Store {
             return Ok(vec![self.find_partition(*queue, name).await?]);
         }
         let (queues, names): (Vec<i32>, Vec<&str>) = names.iter().map(|(queue, name)| (queue.0, *name)).unzip();
-        let query = sqlx::query_scalar(concat!(
-            "SELECT (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue AND",
-            newest!("name", "u.wanted"),
-            ") FROM unnest($1::int[], $2::text[]) WITH ORDINALITY AS u (queue, wanted, ord) ORDER BY u.ord"
-        ));
+        let query = sqlx::query_scalar(
+            "SELECT (SELECT id FROM queen.partition_by_name(u.queue, u.wanted)) \
+             FROM unnest($1::int[], $2::text[]) WITH ORDINALITY AS u (queue, wanted, ord) ORDER BY u.ord",
+        );
         let ids: Vec<Option<i64>> =
             query.bind(queues).bind(names).fetch_all(&self.pool).timed("finding a partition").await?;
         Ok(ids.into_iter().map(|id| id.map(PartitionId)).collect())
@@ -282,14 +262,14 @@ pub(in crate::store) async fn create(
     tx: &mut Connection,
     rows: &[NewPartition],
 ) -> StoreResult<HashMap<PartitionId, DateTime<Utc>>> {
-    let created: Vec<CreatedRow> = sqlx::query_as(sql_file!("create_partitions"))
+    let sql = "SELECT id, statement_timestamp() AS first_write_at FROM queen.insert_partitions($1, $2, $3, $4, $5, $6)";
+    let created: Vec<CreatedRow> = sqlx::query_as(sql)
         .bind(rows.iter().map(|row| row.id).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.key.queue.0).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.key.name.as_str()).collect::<Vec<_>>())
-        .bind(rows.iter().map(|row| row.last_offset).collect::<Vec<_>>())
-        .bind(LIST_MAX as i64)
-        .bind(rows.iter().map(|row| row.lead_ms).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.initial_offset.0).collect::<Vec<_>>())
+        .bind(rows.iter().map(|row| row.last_offset).collect::<Vec<_>>())
+        .bind(rows.iter().map(|row| row.lead_ms).collect::<Vec<_>>())
         .fetch_all(tx)
         .timed("creating partitions")
         .await?;

@@ -12,7 +12,6 @@ use uuid::Uuid;
 use crate::ids::{IdTimestamps, Offset, PartitionId, TenantId, TransactionHash};
 use crate::store::error::{During, StoreError, StoreResult, Timed, corrupt};
 use crate::store::messages::partitions::{self, LockedPartition, LockedRow, NewPartition, PartitionKey};
-use crate::store::retention::age_lists;
 use crate::store::statement::{positional_row, sql_file};
 use crate::store::{Store, Transaction};
 
@@ -344,7 +343,12 @@ impl AppendTx {
         if self.unlisted.is_empty() {
             return Ok(());
         }
-        age_lists::list_empty(&mut self.tx, &std::mem::take(&mut self.unlisted)).await
+        let query = sqlx::query(
+            "SELECT queen.list_by_age(array_agg(p), array_agg(p.last_offset + 1)) \
+             FROM unnest($1::bigint[]) AS u (id), queen.partition_by_id(u.id) p",
+        );
+        query.bind(std::mem::take(&mut self.unlisted)).execute(&mut *self.tx).timed("listing for retention").await?;
+        Ok(())
     }
 
     pub async fn commit(self) -> StoreResult<()> {
@@ -389,31 +393,15 @@ async fn read_segments<'e>(
         let values = readings.iter().enumerate();
         values.flat_map(|(nth, reading)| std::iter::repeat_n(value(nth, reading), reading.spans.len())).collect()
     };
-    // The query sums up the segment sizes first, so it never fetches TOAST data for segments beyond the byte limit.
-    let rows = sqlx::query(
-        "SELECT u.ord, s.partition_id, s.base_offset, s.message_count, s.created_at, s.payload_bytes, \
-           CASE WHEN sum(s.payload_bytes) OVER (PARTITION BY u.reading ORDER BY u.ord, s.base_offset) <= u.bytes_max \
-             THEN s.frames END AS frames \
-         FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[]) WITH ORDINALITY \
-           AS u (partition_id, first_offset, last_offset, reading, bytes_max, ord) \
-         CROSS JOIN LATERAL ( \
-           SELECT * FROM queen.log_segments s \
-           WHERE s.partition_id = u.partition_id AND s.base_offset <= u.last_offset \
-             AND s.base_offset >= coalesce(( \
-               SELECT h.base_offset FROM queen.log_segments h \
-               WHERE h.partition_id = u.partition_id AND h.base_offset <= u.first_offset \
-               ORDER BY h.base_offset DESC LIMIT 1), u.first_offset)) s \
-         WHERE s.base_offset + s.message_count > u.first_offset \
-         ORDER BY u.reading, u.ord, s.base_offset",
-    )
-    .bind(spans().map(|span| span.partition.0).collect::<Vec<_>>())
-    .bind(spans().map(|span| span.first.0).collect::<Vec<_>>())
-    .bind(spans().map(|span| span.last.0).collect::<Vec<_>>())
-    .bind(of_reading(|nth, _| nth as i64))
-    .bind(of_reading(|_, reading| i64::try_from(reading.bytes_max).unwrap_or(i64::MAX)))
-    .fetch_all(executor)
-    .timed("reading segments")
-    .await?;
+    let rows = sqlx::query(sql_file!("read_segments"))
+        .bind(spans().map(|span| span.partition.0).collect::<Vec<_>>())
+        .bind(spans().map(|span| span.first.0).collect::<Vec<_>>())
+        .bind(spans().map(|span| span.last.0).collect::<Vec<_>>())
+        .bind(of_reading(|nth, _| nth as i64))
+        .bind(of_reading(|_, reading| i64::try_from(reading.bytes_max).unwrap_or(i64::MAX)))
+        .fetch_all(executor)
+        .timed("reading segments")
+        .await?;
     let mut segments: Vec<Vec<SegmentRow>> = spans().map(|_| Vec::new()).collect();
     for row in &rows {
         let (ord, segment) = segment_of(row).during("reading segments")?;

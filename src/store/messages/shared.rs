@@ -13,7 +13,7 @@ use sqlx::postgres::PgRow;
 use crate::ids::{Offset, PartitionId, TransactionHash};
 use crate::store::Connection;
 use crate::store::messages::hashes::StoredHashes;
-use crate::store::statement::{Parameters, PositionalRow, positional_row};
+use crate::store::statement::{Parameters, PositionalRow, positional_row, sql_file};
 
 /// The greatest shift. A retry searches this far for its messages, so lowering it would endanger existing spool files.
 pub const SHIFT_MAX: i64 = 16_384;
@@ -45,7 +45,7 @@ pub struct Placement {
 }
 
 positional_row! {
-    /// The last columns of the `shared` variant of `append.sql`, in the row of a partition.
+    /// The last columns of `append_shared.sql`, in the row of a partition.
     struct PlacementRow {
         base: i64,
         shift: i64,
@@ -83,12 +83,11 @@ impl<R: PositionalRow> PositionalRow for SharedRow<R> {
 
 /// Runs the statement, and fills `placements` in the order of their partitions.
 pub(super) async fn append<R: PositionalRow + Send>(
-    sql: &'static str,
     parameters: Parameters,
     connection: &mut Connection,
     placements: &mut Vec<Placement>,
 ) -> Result<Vec<R>, sqlx::Error> {
-    let rows: Vec<SharedRow<R>> = parameters.fetch(sql, connection).await?;
+    let rows: Vec<SharedRow<R>> = parameters.fetch(sql_file!("append_shared"), connection).await?;
     let mut written = Vec::with_capacity(rows.len());
     for SharedRow(common, placement) in rows {
         written.push(common);

@@ -23,7 +23,7 @@ const COUNTED: [&[u8]; 12] = [
     b"pg_notify",
     b"AS has_hashes",
     b"AS earlier_at",
-    b"INSERT INTO queen.log_partitions",
+    b"queen.insert_partitions",
     b"INSERT INTO queen.log_segments",
     b"INSERT INTO queen.log_consumers",
     b"u.last_offset > c.batch_end",

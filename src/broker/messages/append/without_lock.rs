@@ -188,7 +188,7 @@ impl<'a> GuardedAppend<'a> {
     /// add them to, or `None` if they need a transaction. Their ids must ascend, so that they form one segment.
     pub fn include_staged(&mut self, key: &PartitionKey, part: Part<'_>, rows: &[StagedKey]) -> Option<&mut Partition> {
         let fits = part.packed.body.len() < SEGMENT_BYTES_MAX && part.packed.len() < SEGMENT_MESSAGES_MAX;
-        let expected = self.cached(key).filter(|row| fits && row.is_listed)?;
+        let expected = self.cached(key).filter(|_| fits)?;
         let id = expected.id;
         let nth = self.include(expected, &[part])?;
         self.is_shared = false;

@@ -31,6 +31,30 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.lock_partition_keys TO PUBLIC;
 
+-- Inserts those of the partitions whose names are free, and returns them. Each gets its final values, so that no update follows, and is
+-- registered for retention if the caller stores messages in it. The first of them is committed at the statement's time, and the last one
+-- `leads_ms` later. The caller must have locked the queues against deletion.
+CREATE OR REPLACE FUNCTION queen.insert_partitions(
+    ids bigint[], queue_ids int[], names text[], bases bigint[], last_offsets bigint[], leads_ms int[])
+RETURNS TABLE (id bigint, address tid) LANGUAGE plpgsql ROWS 10 AS $$
+#variable_conflict use_column
+BEGIN
+    RETURN QUERY WITH created AS (
+        INSERT INTO queen.log_partitions AS p (id, queue_id, name, last_offset, log_start, txns_start, initial_offset, last_write_at, created_at)
+        OVERRIDING SYSTEM VALUE
+        SELECT DISTINCT ON (queue_id, name COLLATE "C") id, queue_id, name, last_offset, base, base, nullif(base, 0),
+            statement_timestamp() + coalesce(lead_ms, 0) * interval '1 millisecond', CASE WHEN lead_ms > 0 THEN statement_timestamp() END
+        FROM (SELECT unnest(ids), unnest(queue_ids), unnest(names), unnest(bases), unnest(last_offsets), unnest(leads_ms))
+            AS n (id, queue_id, name, base, last_offset, lead_ms)
+        WHERE (queue_id, name) NOT IN (
+            SELECT k.* FROM (SELECT min(id), max(id) FROM unnest(ids) id) a, queen.lock_partition_keys(queue_ids, names, ids, a.min, a.max) k)
+        ORDER BY queue_id, name COLLATE "C" ON CONFLICT DO NOTHING
+        RETURNING id, ctid, log_start, CASE WHEN last_offset >= log_start THEN p END AS filled)
+    SELECT id, ctid FROM created
+    WHERE filled IS NULL OR (SELECT queen.list_by_age(ARRAY (SELECT filled FROM created), ARRAY (SELECT log_start FROM created)));
+END $$;
+GRANT EXECUTE ON FUNCTION queen.insert_partitions TO PUBLIC;
+
 -- Locks cursor keys until the transaction ends, and returns those that exist. The caller may insert the others. A group's cursors in 64
 -- consecutive partitions share one lock, because they are usually created together.
 CREATE OR REPLACE FUNCTION queen.lock_cursor_keys(partition_ids bigint[], group_ids int[]) RETURNS TABLE (partition_id bigint, group_id int)

@@ -1,9 +1,10 @@
--- Appends to partitions that other writers may have extended (`shared.rs`). `sql/append.sql` describes the parameters.
+-- Appends to partitions that other writers may have extended (`shared.rs`). `sql/append_shared.sql` describes the parameters.
 
 -- Stores each segment at the end of its partition, which is `shift` offsets later than the broker expected. Returns a row for each segment
 -- that it stored, with the hashes at those offsets if the queue deduplicates.
 --
--- This is a function because the hashes must be read with a snapshot from after the locks were taken.
+-- This is a function because the hashes must be read with a snapshot from after the locks were taken. Only 0.8.0 passes `list_max`, which is
+-- ignored.
 CREATE OR REPLACE FUNCTION queen.append_shared(
     ids bigint[], hints text[], bases bigint[], counts int[], last_writes timestamptz[], last_ids uuid[], sizes int[], bodies bytea[],
     keys bytea[], dated_froms timestamptz[], dated_untils timestamptz[], not_before timestamptz, queue_ids int[], windows int[],
@@ -24,12 +25,7 @@ BEGIN
         FROM (
             SELECT generate_series(1, cardinality(ids)), unnest(addresses), unnest(bases), unnest(counts), unnest(last_writes), unnest(first_ids),
                 unnest(last_ids), unnest(sizes), unnest(bodies), unnest(keys), unnest(dated_froms), unnest(dated_untils), unnest(shifts_max),
-                -- The queues that are as the broker expects. An id is negated if the queue has staged messages that could be overtaken.
-                ARRAY (
-                    SELECT CASE WHEN ordered AND EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = q.tenant AND s.queue = q.name OFFSET 0)
-                        THEN -id ELSE id END
-                    FROM queen.queues q WHERE id = ANY (queue_ids) AND NOT fenced AND dedup_window_seconds = windows[array_position(queue_ids, id)]
-                      AND encryption_enabled = encryptions[array_position(queue_ids, id)])
+                ARRAY (SELECT CASE WHEN NOT q.has_staged THEN q.id END FROM queen.expected_queues(queue_ids, windows, encryptions, NULL) q)
         ) AS u (nth, address, base, count, written_at, first_id, last_id, bytes, frames, hashes, dated_from, dated_until, shift_max, queues),
         LATERAL (
             SELECT id, last_write_at, last_offset + 1 - u.base AS shift, windows[array_position(queue_ids, queue_id)] <> 0 AS deduplicates,
@@ -62,7 +58,8 @@ BEGIN
                   INTERSECT
                   SELECT substring(o.packed FROM generate_series(1, octet_length(o.packed), 16) FOR 16))
           END
-        RETURNING u.nth, l.ctid AS address, l.id, l.queue_id, l.log_start, l.txns_start, u.base + p.shift AS base, u.count, u.bytes, u.frames,
+        RETURNING u.nth, l.ctid AS address, l.id, u.base + p.shift AS base, u.count, u.bytes, u.frames,
+            CASE WHEN queen.needs_listing(l, u.base + p.shift) THEN l END AS unlisted,
             u.hashes, coalesce(p.at BETWEEN u.dated_from AND u.dated_until, false) AS dated, p.shift, p.at, p.last_write_at AS previous_at,
             CASE WHEN p.deduplicates THEN o.hashes END AS other_hashes, CASE WHEN p.deduplicates THEN o.dated END AS other_dated),
     segments AS (
@@ -70,13 +67,8 @@ BEGIN
         SELECT id, base, at, count, bytes, frames FROM written),
     txns AS (
         INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated, shifted_by)
-        SELECT id, base, at, hashes, dated, nullif(w.shift, 0) FROM written w),
-    -- Registers the partitions that had no segments (kind 0) or no hashes (kind 1) for retention.
-    listed AS (
-        INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
-        SELECT k.kind, w.queue_id, clock, array_agg(w.id)
-        FROM written w JOIN (VALUES (0), (1)) AS k (kind) ON w.base <= CASE k.kind WHEN 0 THEN w.log_start ELSE w.txns_start END
-        GROUP BY k.kind, w.queue_id, w.nth / list_max)
-    SELECT w.nth, w.address, w.shift, w.at, w.previous_at, w.other_hashes, w.other_dated FROM written w;
+        SELECT id, base, at, hashes, dated, nullif(w.shift, 0) FROM written w)
+    SELECT w.nth, w.address, w.shift, w.at, w.previous_at, w.other_hashes, w.other_dated FROM written w
+    WHERE unlisted IS NULL OR (SELECT queen.list_by_age(ARRAY (SELECT unlisted FROM written), ARRAY (SELECT base FROM written)));
 END $$;
 GRANT EXECUTE ON FUNCTION queen.append_shared TO PUBLIC;

@@ -1,30 +1,14 @@
--- Creates the partitions that a push is about to fill, and registers their segments (kind 0) and hashes (kind 1) for
--- retention. The rows get their final values, so no update follows. Returns a row for each new partition.
+-- Creates the missing partitions without messages, except in deleted queues. A partition that this snapshot shows is left
+-- out, because the queue's `initial_offset` would be outdated if retention had deleted it just now.
 --
---   $1 ids bigint[]               $2 queue_ids int[]           $3 names text[]
---   $4 last_offsets bigint[]      $5 list_max bigint (the most partitions per row of `log_age_lists`)
---   $6 lead_ms int[] (the time between the commit times of a partition's first and last segment)
---   $7 initial_offsets bigint[]
-WITH wanted AS MATERIALIZED (
-  SELECT * FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[], $6::int[], $7::bigint[])
-    AS n (id, queue_id, name, last_offset, lead_ms, base)),
--- Locks the partitions' keys and inserts those that do not exist yet. This is a copy of `insert_partitions!`.
-made AS (
-  INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, log_start, txns_start, initial_offset, last_write_at,
-    created_at) OVERRIDING SYSTEM VALUE
-  SELECT DISTINCT ON (queue_id, name COLLATE "C") id, queue_id, name, last_offset, base, base, nullif(base, 0),
-    statement_timestamp() + lead_ms * interval '1 millisecond', CASE WHEN lead_ms > 0 THEN statement_timestamp() END
-  FROM wanted
-  WHERE (queue_id, name) NOT IN (
-    SELECT k.* FROM (
-      SELECT array_agg(queue_id) AS queues, array_agg(name) AS names, array_agg(id) AS ids, min(id), max(id) FROM wanted
-    ) a, queen.lock_partition_keys(a.queues, a.names, a.ids, a.min, a.max) k)
-  ORDER BY queue_id, name COLLATE "C" ON CONFLICT DO NOTHING
-  RETURNING id, queue_id, statement_timestamp() AS first_write_at),
-listed AS (
-  INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
-  SELECT k.kind, m.queue_id, min(m.first_write_at), array_agg(m.id)
-  FROM made m CROSS JOIN (VALUES (0), (1)) AS k (kind)
-  -- The ids are consecutive, so dividing by $5 puts up to $5 partitions into each row.
-  GROUP BY k.kind, m.queue_id, m.id / $5)
-SELECT id, first_write_at FROM made
+--   $1 queue_ids int[]            $2 names text[]
+WITH kept AS MATERIALIZED (
+  SELECT array_agg(id) AS ids, array_agg(initial_offset) AS bases FROM (
+    SELECT id, initial_offset FROM queen.queues
+    WHERE id = ANY ($1::int[]) AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE) q),
+wanted AS (
+  SELECT array_agg(nextval('queen.log_partitions_id_seq')) AS ids, array_agg(u.queue_id) AS queues, array_agg(u.name) AS names,
+    array_agg(q.base) AS bases, array_agg(q.base - 1) AS last_offsets
+  FROM kept k, unnest($1, $2::text[]) AS u (queue_id, name), LATERAL (SELECT k.bases[array_position(k.ids, u.queue_id)]) AS q (base)
+  WHERE u.queue_id = ANY (k.ids) AND (SELECT id FROM queen.partition_by_name(u.queue_id, u.name)) IS NULL)
+SELECT count(*) FROM wanted, queen.insert_partitions(ids, queues, names, bases, last_offsets, NULL)

@@ -16,7 +16,7 @@ FROM (
       WHERE queue_id = u.queue_id AND name BETWEEN u.name AND u.name ORDER BY name DESC LIMIT 1) n
   ORDER BY n.id) k,
   LATERAL (
-    SELECT ctid::text AS address, last_offset, last_offset >= greatest(log_start, txns_start) AS is_listed,
+    SELECT ctid::text AS address, last_offset, NOT queen.needs_listing(p, last_offset + 1) AS is_listed,
       last_write_at, last_id
     FROM queen.log_partitions p WHERE id BETWEEN k.id AND k.id ORDER BY id DESC LIMIT 1
     FOR NO KEY UPDATE OF p) p

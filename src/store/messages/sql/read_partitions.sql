@@ -17,7 +17,7 @@ FROM (
     -- The sequence need not wait for the disk, because the commit that uses the id will.
     coalesce(p.id, CASE WHEN set_config('synchronous_commit', 'off', true) <> ''
       THEN nextval('queen.log_partitions_id_seq') END) AS partition_id,
-    coalesce(p.last_offset >= greatest(p.log_start, p.txns_start), false) AS has_data,
+    coalesce(p.has_data, false) AS has_data,
     CASE WHEN k.from_offset < p.txns_start THEN p.txns_start ELSE k.from_offset END AS from_offset,
     statement_timestamp() - make_interval(secs => q.dedup_window_seconds + $5::float8) AS since
   FROM (SELECT unnest($1::int[]), unnest($2::text[]), unnest($3::bigint[]), generate_series(1, cardinality($1)))
@@ -26,27 +26,16 @@ FROM (
     SELECT dedup_window_seconds, encryption_enabled, initial_offset FROM queen.queues
     WHERE id = k.queue_id AND NOT fenced OFFSET 0) q
   LEFT JOIN LATERAL (
-    SELECT ctid AS address, id, last_offset, log_start, txns_start, last_write_at, last_id FROM queen.log_partitions
-    WHERE queue_id = k.queue_id AND name BETWEEN k.name AND k.name ORDER BY name DESC LIMIT 1) p ON true
+    SELECT ctid AS address, id, last_offset, txns_start, last_write_at, last_id, NOT queen.needs_listing(p, last_offset + 1) AS has_data
+    FROM queen.log_partitions p WHERE queue_id = k.queue_id AND name BETWEEN k.name AND k.name ORDER BY name DESC LIMIT 1) p ON true
   OFFSET 0) u
 CROSS JOIN LATERAL (
   SELECT CASE
     WHEN u.dedup_window_seconds = 0 THEN NULL
     WHEN u.last_write_at < u.since THEN u.last_offset + 1
     WHEN u.last_offset - u.from_offset < 64 THEN u.from_offset
-    -- Hashes can be kept much longer than the window. This binary search for its start is a copy of `first_since!`.
-    WHEN u.last_offset >= u.from_offset THEN (
-      WITH RECURSIVE search (low, high) AS (
-        SELECT coalesce((SELECT t.base_offset FROM queen.log_txns t WHERE t.partition_id = u.partition_id
-          AND t.base_offset >= u.from_offset ORDER BY t.base_offset LIMIT 1), u.last_offset + 1), u.last_offset + 1
-        UNION ALL
-        SELECT CASE WHEN t.created_at >= u.since THEN low ELSE t.base_offset + octet_length(t.hashes) / 16 END,
-          CASE WHEN t.created_at >= u.since THEN greatest(t.base_offset, low) ELSE high END
-        FROM search CROSS JOIN LATERAL (
-          SELECT * FROM queen.log_txns t WHERE t.partition_id = u.partition_id AND t.base_offset <= (low + high) / 2
-          ORDER BY t.base_offset DESC LIMIT 1) t
-        WHERE low < high)
-      SELECT min(high) FROM search)
+    -- Hashes can be kept much longer than the window.
+    WHEN u.last_offset >= u.from_offset THEN (SELECT * FROM queen.first_since(u.partition_id, u.from_offset, u.last_offset, u.since))
   END AS first OFFSET 0) f
 LEFT JOIN LATERAL (
   SELECT t.base_offset, t.created_at, t.hashes, t.dated FROM queen.log_txns t

@@ -198,7 +198,7 @@ async fn count_odd_rows(is_guarded: bool) {
         let client = client.clone();
         async move { push(&client, "new", &["m"], "queued").await }
     });
-    eventually(PATIENCE, async || stand.db.lock_waits("%log_partitions%").await == 1).await;
+    eventually(PATIENCE, async || stand.db.lock_waits("%queen.%_partitions%").await == 1).await;
     other.commit().await.unwrap();
     pushing.await.unwrap();
     // A guarded push that loses the race for a new partition counts as a failed guard, not as an error.
