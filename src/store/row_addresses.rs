@@ -10,7 +10,8 @@
 //!
 //! - `id + 0 = ...` next to a `ctid` condition keeps the planner from using the index for the first attempt.
 //! - A row that will be updated is found with `ctid BETWEEN`, because a range scan prunes the page and `ctid =` does
-//!   not. Without pruning, the page fills with dead versions, and the updates stop being heap-only.
+//!   not. Without pruning, the page fills with dead versions, and the updates stop being heap-only. The exception is an
+//!   ack whose cursors [`are_scattered`].
 //! - `xmax = '0' OR xmax = xmin` checks that a row is unlocked, without the extra lock and WAL record of `SKIP LOCKED`.
 //!   It is true if the row version was never locked, or only by the transaction that wrote it. After any other lock,
 //!   the row appears locked until its next update, so the caller needs a fallback.
@@ -83,6 +84,19 @@ impl RowAddresses {
     }
 }
 
+/// Whether there are many rows, and few of them share a page. A cursor's page was pruned when it was leased, so it then
+/// still has space for the ack, and pruning it again would nearly double the ack's cost.
+pub(super) fn are_scattered(addresses: &[Option<RowAddress>]) -> bool {
+    const ROWS_MIN: usize = 8;
+    if addresses.len() < ROWS_MIN {
+        return false;
+    }
+    let mut pages: Vec<u64> = addresses.iter().flatten().map(|address| address.0 >> 16).collect();
+    pages.sort_unstable();
+    pages.dedup();
+    4 * pages.len() >= 3 * addresses.len()
+}
+
 impl Type<Postgres> for RowAddress {
     fn type_info() -> PgTypeInfo {
         <&str>::type_info()
@@ -110,5 +124,21 @@ impl Decode<'_, Postgres> for RowAddress {
     fn decode(value: PgValueRef<'_>) -> Result<RowAddress, BoxDynError> {
         let (page, position) = value.as_str()?.trim_matches(['(', ')']).split_once(',').ok_or("not a ctid")?;
         Ok(RowAddress(u64::from(page.parse::<u32>()?) << 16 | u64::from(position.parse::<u16>()?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_many_rows_in_different_pages_are_scattered() {
+        let rows = |count: u64, per_page: u64| -> Vec<_> {
+            (0..count).map(|n| Some(RowAddress((n / per_page) << 16 | n))).collect()
+        };
+        assert!(are_scattered(&rows(100, 1)));
+        assert!(!are_scattered(&rows(100, 2)));
+        assert!(!are_scattered(&rows(2, 1)));
+        assert!(!are_scattered(&[None; 100]));
     }
 }

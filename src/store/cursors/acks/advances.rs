@@ -7,7 +7,7 @@ use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
-use crate::store::row_addresses::{HotRow, RowAddress};
+use crate::store::row_addresses::{HotRow, RowAddress, are_scattered};
 use crate::store::statement::{Parameters, positional_row, sql_file};
 
 /// An upper estimate of the bytes that one cursor adds to the parameters.
@@ -54,6 +54,7 @@ impl Store {
         let mut sorted: Vec<(usize, &PositionalAdvance)> = rows.iter().enumerate().collect();
         sorted.sort_unstable_by_key(|(_, r)| (r.partition, r.group));
         let each = || sorted.iter().map(|(_, row)| *row);
+        let cursors: Vec<_> = each().map(|r| self.addresses.get(HotRow::Cursor(r.partition, r.group))).collect();
         let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
         let mut parameters = Parameters::with_capacity(ROW_BYTES * rows.len());
         parameters
@@ -63,8 +64,9 @@ impl Store {
             .array(each().map(|r| r.committed.0))
             .array(each().map(|r| r.batch_end.0))
             .array(each().map(|r| self.addresses.get(HotRow::Partition(r.partition))))
-            .array(each().map(|r| self.addresses.get(HotRow::Cursor(r.partition, r.group))))
-            .value((on_locked != OnLocked::Avoid).then_some(on_locked == OnLocked::Wait));
+            .array(cursors.iter().copied())
+            .value((on_locked != OnLocked::Avoid).then_some(on_locked == OnLocked::Wait))
+            .value(are_scattered(&cursors));
         let result: Result<Vec<AdvancedRow>, _> = parameters.fetch(sql, &mut connection).timed("ack flush").await;
         if matches!(result, Err(StoreError::Refused { .. })) {
             // PostgreSQL sends the error before it rolls back and releases its locks. A ping waits for that rollback,

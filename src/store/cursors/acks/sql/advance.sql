@@ -6,6 +6,7 @@
 --   $4 committed bigint[]         $5 batch_ends bigint[]       (both as they were when leased)
 --   $6 partition_ctids text[]     $7 cursor_ctids text[]       (hints, may be NULL)
 --   $8 waits boolean (whether to wait for a locked cursor, or skip it; NULL skips those that only appear to be locked)
+--   $9 are_scattered boolean (whether the cursors' pages need no pruning, because few of them share one)
 UPDATE queen.log_consumers c
 SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - c.committed), batch_retry_count = 0,
   batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, not_before = NULL, last_error = NULL,
@@ -17,8 +18,11 @@ SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - 
 FROM (
   SELECT u.*, queen.is_auto_ack_lease(u.worker_id) AS is_auto_ack,
     coalesce(
-      (SELECT ctid FROM queen.log_consumers WHERE ctid BETWEEN u.cursor_ctid AND u.cursor_ctid
-        AND partition_id + 0 = u.partition_id AND group_id + 0 = u.group_id),
+      CASE WHEN $9::boolean
+        THEN (SELECT ctid FROM queen.log_consumers WHERE ctid = u.cursor_ctid
+          AND partition_id + 0 = u.partition_id AND group_id + 0 = u.group_id)
+        ELSE (SELECT ctid FROM queen.log_consumers WHERE ctid BETWEEN u.cursor_ctid AND u.cursor_ctid
+          AND partition_id + 0 = u.partition_id AND group_id + 0 = u.group_id) END,
       (SELECT ctid FROM queen.log_consumers WHERE partition_id = u.partition_id
         AND group_id BETWEEN u.group_id AND u.group_id ORDER BY group_id DESC LIMIT 1)) AS cursor_row
   FROM (
