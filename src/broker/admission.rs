@@ -3,7 +3,7 @@
 use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::kv::quotas::{Demand, Denial, Quotas};
-use crate::broker::limits::{Limited, Limits};
+use crate::broker::limits::{Limited, Limits, SEGMENT_BYTES};
 use crate::broker::push::PushItem;
 use crate::broker::spool::Spool;
 use crate::broker::timers::Operation;
@@ -18,10 +18,31 @@ fn sizes<'a>(items: &'a [PushItem<'a>], timers: &'a [Operation]) -> impl Iterato
         items.iter().map(|item| (item.queue, FRAME_BYTES + item.bytes() + item.transaction_id.map_or(0, str::len)));
     pushed.chain(timers.iter().filter_map(|operation| match operation {
         Operation::Schedule { name, message, unpacked_bytes, .. } => {
-            Some((&*name.queue, FRAME_BYTES + message.payload.len().max(*unpacked_bytes) + message.header_bytes()))
+            let bytes = message.payload.len().max(*unpacked_bytes) + message.header_bytes();
+            Some((&*name.queue, SEGMENT_BYTES + FRAME_BYTES + bytes))
         }
         Operation::Cancel { .. } => None,
     }))
+}
+
+/// The queue and the overhead of each new segment, of which a request creates about one in each partition. The
+/// partitions are listed only when the iterator is read.
+fn overheads<'a>(items: &'a [PushItem<'a>]) -> impl Iterator<Item = (&'a str, usize)> + Clone {
+    let partitions = std::iter::once(items).flat_map(|items| {
+        let mut partitions: Vec<(&str, &str)> = items.iter().map(|item| (item.queue, item.partition)).collect();
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions
+    });
+    partitions.map(|(queue, _)| (queue, SEGMENT_BYTES))
+}
+
+/// The size that counts against the tenant's limit, if it has one.
+fn total_bytes(limited: &Limited<'_>, items: &[PushItem<'_>], timers: &[Operation]) -> usize {
+    if limited.allowance.stored_bytes.is_none() {
+        return 0;
+    }
+    sizes(items, timers).chain(overheads(items)).map(|(_, bytes)| bytes).sum()
 }
 
 /// Cheap to clone.
@@ -45,7 +66,7 @@ impl Admission {
             return Ok(());
         }
         // The tenant's limits come last, so that retries against a full queue do not use up those of its other queues.
-        self.limits.admit_stored(tenant, sizes(items, timers))?;
+        self.limits.admit_stored(tenant, sizes(items, timers), overheads(items))?;
         match self.limits.of(tenant) {
             Some(limited) => Box::pin(self.admit_for_tenant(&limited, items, timers)).await,
             None => Ok(()),
@@ -59,9 +80,9 @@ impl Admission {
         items: &[PushItem<'_>],
         timers: &[Operation],
     ) -> BrokerResult<()> {
-        self.limits.admit_stored(tenant, sizes(items, timers))?;
-        let bytes = || sizes(items, timers).map(|(_, bytes)| bytes).sum();
-        self.limits.of(tenant).map_or(Ok(()), |limited| limited.messages(items.len() + timers.len(), bytes()))
+        self.limits.admit_stored(tenant, sizes(items, timers), overheads(items))?;
+        let Some(limited) = self.limits.of(tenant) else { return Ok(()) };
+        limited.messages(items.len() + timers.len(), total_bytes(&limited, items, timers))
     }
 
     /// Checks the size limits for copies that the broker stores itself.
@@ -89,7 +110,8 @@ impl Admission {
         items: &[PushItem<'_>],
         timers: &[Operation],
     ) -> BrokerResult<()> {
-        let (queues, bytes): (Vec<&str>, Vec<usize>) = sizes(items, timers).unzip();
+        let queues: Vec<&str> = sizes(items, timers).map(|(queue, _)| queue).collect();
+        let count = queues.len();
         // The check of the tenant's queue limit needs the database. Skip it in an outage, so the push can be spooled.
         if !(timers.is_empty() && self.spool.is_buffering_all()) {
             match limited.create_queues(queues).await {
@@ -99,6 +121,6 @@ impl Admission {
                 made => made?,
             }
         }
-        limited.messages(bytes.len(), bytes.iter().sum())
+        limited.messages(count, total_bytes(limited, items, timers))
     }
 }

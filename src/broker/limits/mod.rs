@@ -37,6 +37,9 @@ const READ_EVERY: Duration = Duration::from_secs(2);
 /// How often to check whether any tenant's storage size must be queried again.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);
 const CONCURRENT_MEASUREMENTS: usize = 2;
+/// The overhead of a segment or timer, as in `queen.stored_bytes`. That of a partition is charged only by the next
+/// measurement, because a request does not know whether the partition is empty.
+pub const SEGMENT_BYTES: usize = 200;
 
 /// How a request counts against its tenant's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,13 +102,15 @@ impl Limits {
         &self.disk
     }
 
-    /// Counts new messages, given by queue and size, against the limits of their queues and of the disk.
+    /// Counts new messages, given by queue and size, against the limits of their queues and of the disk. The
+    /// `overheads` are read only for a tenant with a limited queue, because the disk is sampled often.
     pub fn admit_stored<'a>(
         &self,
         tenant: TenantId,
         messages: impl Iterator<Item = (&'a str, usize)> + Clone,
+        overheads: impl Iterator<Item = (&'a str, usize)> + Clone,
     ) -> BrokerResult<()> {
-        self.queue_sizes.admit(tenant, messages.clone())?;
+        self.queue_sizes.admit(tenant, messages.clone().chain(overheads))?;
         self.disk.admit(|| messages.map(|(_, bytes)| bytes).sum())
     }
 
@@ -116,7 +121,8 @@ impl Limits {
         tenant: TenantId,
         messages: impl Iterator<Item = (&'a str, usize)> + Clone,
     ) -> BrokerResult<()> {
-        self.admit_stored(tenant, messages.clone())?;
+        let messages = messages.map(|(queue, bytes)| (queue, bytes + SEGMENT_BYTES));
+        self.admit_stored(tenant, messages.clone(), std::iter::empty())?;
         let Some(limited) = self.of(tenant) else { return Ok(()) };
         if let Some(refusal) = limited.storage_refusal().filter(|_| limited.is_full()) {
             return Err(refusal);

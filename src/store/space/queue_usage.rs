@@ -15,7 +15,8 @@ const LIMITED_QUEUES: &str = "SELECT q.tenant, q.name, q.max_stored_bytes, coale
        FROM queen.queue_usage WHERE queue_id = q.id), 0) AS bytes \
      FROM queen.queues q WHERE q.max_stored_bytes > 0";
 
-const TIMER_PAGE: &str = "SELECT count(*), coalesce(sum(bytes), 0)::bigint, max(key) FROM ( \
+/// A timer has about the overhead of a segment.
+const TIMER_PAGE: &str = "SELECT count(*), queen.stored_bytes(coalesce(sum(bytes), 0), count(*), 0), max(key) FROM ( \
        SELECT key, octet_length(payload) + coalesce(octet_length(headers), 0) + 20 AS bytes FROM queen.timers \
        WHERE tenant = $1 AND queue = $2 AND key > $3 ORDER BY key LIMIT $4) t";
 

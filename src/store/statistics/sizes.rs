@@ -22,7 +22,7 @@ pub struct Sizes {
     pub segments: i64,
     /// The number of messages in the segments.
     pub messages: i64,
-    /// The stored size of the segments, in bytes.
+    /// The size of the segments with their overhead (`queen.stored_bytes`).
     pub bytes: i64,
 }
 
@@ -106,7 +106,7 @@ impl SizeScan {
              FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS u (id, first_offset, last_offset) \
              CROSS JOIN LATERAL ( \
                SELECT max(base_offset) + 1 AS next_offset, count(*) AS segments, sum(message_count)::bigint AS messages, \
-                 sum(bytes)::bigint AS bytes \
+                 queen.stored_bytes(sum(bytes), count(*), count(*) FILTER (WHERE base_offset + message_count > u.last_offset)) AS bytes \
                FROM (SELECT base_offset, message_count, octet_length(frames) AS bytes FROM queen.log_segments \
                      WHERE partition_id = u.id AND base_offset BETWEEN u.first_offset AND u.last_offset \
                      ORDER BY base_offset LIMIT $4) s) s \

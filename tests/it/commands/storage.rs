@@ -71,6 +71,25 @@ async fn a_full_queue_refuses_every_kind_of_push_until_retention_makes_room() {
     eventually(2 * PATIENCE, async || push(&other, &item("jobs", 0)).await.status == 201).await;
 }
 
+fn small_items(queue: &str, partition: impl Fn(usize) -> String) -> Value {
+    (0..200).map(|n| json!({ "queue": queue, "partition": partition(n), "payload": 1 })).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_size_of_a_queue_includes_the_overhead_of_its_segments_and_partitions() {
+    let broker = TestBroker::start().await;
+    for queue in ["one", "many"] {
+        broker.configure(queue, json!({ "maxStoredBytes": "100kB" })).await;
+    }
+    broker.push(small_items("one", |_| "p".to_owned())).await;
+    broker.push(small_items("many", |n| format!("p{n}"))).await;
+    eventually(2 * PATIENCE, async || push(&broker, &item("many", 0)).await.status == 429).await;
+    push(&broker, &item("one", 0)).await.expect(201);
+    let missed = "SELECT sum(octet_length(frames) + 200) + 400 * count(DISTINCT partition_id) \
+        - (SELECT sum(measured_bytes)::bigint FROM queen.queue_usage) FROM queen.log_segments";
+    eventually(2 * PATIENCE, async || number(&broker, missed).await == 0).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_dead_letters_are_listed_deleted_and_expired() {
     let broker = TestBroker::start().await;
@@ -175,7 +194,7 @@ async fn a_growing_queue_is_reported_until_it_has_retention() {
         shows(&broker, target, command).await;
     }
     shows(&broker, "/metrics/prometheus", r#"regent_queue_growth_bytes_per_day{queue="q"}"#).await;
-    let stored = number(&broker, "SELECT sum(octet_length(frames)) FROM queen.log_segments").await;
+    let stored = number(&broker, "SELECT sum(octet_length(frames) + 200) + 400 FROM queen.log_segments").await;
     assert_eq!(answers(&broker, &["queue", "q"]).await["retainedBytes"], stored);
     script(&broker, &[(0, command, "7 d")]).await;
     shows(&broker, "/api/v1/system/doctor", "no large queue grows").await;

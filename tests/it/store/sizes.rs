@@ -16,7 +16,8 @@ async fn append(db: &Database, partition: &str, segments: i64) {
 
 /// The sizes of the only queue, by plain sums.
 async fn summed(db: &Database) -> (QueueId, Sizes) {
-    let sql = "SELECT (SELECT id FROM queen.queues), count(*), sum(message_count), sum(octet_length(frames)) FROM queen.log_segments";
+    let sql = "SELECT (SELECT id FROM queen.queues), count(*), sum(message_count),
+        sum(octet_length(frames) + 200) + 400 * count(DISTINCT partition_id) FROM queen.log_segments";
     let (queue, segments, messages, bytes) = sqlx::query_as(sql).fetch_one(&db.pool).await.unwrap();
     (QueueId(queue), Sizes { appended: messages, evicted: 0, segments, messages, bytes })
 }

@@ -1,8 +1,8 @@
 -- The size that the limits and statistics assign to stored messages, which approximates their disk use.
 
 -- `frame_bytes` is the size of the segments' contents, and `partitions` counts those that hold a segment. A segment also has a row
--- header, a row of hashes and two index entries. A partition has a row, index entries and usually a cursor or two. `Admission` in the
--- broker charges the same overheads.
+-- header, a row of hashes and two index entries. A partition has a row, index entries and usually a cursor or two. The broker repeats
+-- the overhead of a segment as `SEGMENT_BYTES`.
 CREATE OR REPLACE FUNCTION queen.stored_bytes(frame_bytes bigint, segments bigint, partitions bigint) RETURNS bigint
 LANGUAGE sql IMMUTABLE AS $$
     SELECT frame_bytes + 200 * segments + 400 * partitions

@@ -106,7 +106,8 @@ BEGIN
             RAISE EXCEPTION 'queue "%" has reached its maxStoredBytes of %', queue, limited.max_stored_bytes
                 USING ERRCODE = 'configuration_limit_exceeded', HINT = 'Delete messages or raise the limit.';
         END IF;
-        INSERT INTO queen.queue_intake (queue_id, bytes) SELECT limited.id, coalesce(sum(octet_length(p) + 20), 0) FROM unnest(payloads) p;
+        INSERT INTO queen.queue_intake (queue_id, bytes)
+        SELECT limited.id, queen.stored_bytes(coalesce(sum(octet_length(p) + 20), 0), count(*), 0) FROM unnest(payloads) p;
     END IF;
     RETURN true;
 END $$;

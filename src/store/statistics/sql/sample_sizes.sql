@@ -9,9 +9,10 @@ WITH sampled AS MATERIALIZED (
     SELECT * FROM queen.stats WHERE queue_id = ANY ($1::int[]) AND appended > evicted AND (bytes_appended <> appended OR bytes_evicted <> evicted)
       AND (segments * cardinality($1) < 2000 OR (appended - bytes_appended) * CASE WHEN segments < 2000 THEN 4 ELSE 2 END >= appended - evicted)
     FOR UPDATE SKIP LOCKED) s,
-  LATERAL (SELECT count(*) AS segments, sum(message_count) AS messages, sum(bytes) AS bytes FROM (
+  LATERAL (SELECT count(*) AS segments, sum(message_count) AS messages,
+    queen.stored_bytes(sum(bytes), count(*), count(*) FILTER (WHERE is_newest)) AS bytes FROM (
     SELECT g.* FROM queen.descending_page(s.queue_id, NULL, 2000, $2) p, LATERAL (
-      SELECT message_count, octet_length(frames) AS bytes FROM queen.log_segments
+      SELECT message_count, octet_length(frames) AS bytes, base_offset + message_count > p.last_offset AS is_newest FROM queen.log_segments
       WHERE partition_id = p.id AND base_offset >= p.log_start ORDER BY base_offset DESC LIMIT 2000) g LIMIT 2000) g) m
   WHERE m.messages > 0)
 UPDATE queen.stats s SET segments = m.segments * m.scale, retained_bytes = m.bytes * m.scale, segment_messages = s.appended - s.evicted,
