@@ -3,6 +3,7 @@
 //! As for a tenant, the size is the last measurement plus the bytes accepted since. The brokers exchange both through
 //! the database once a second, so a push only reads memory. Accepted bytes are taken before compression and
 //! deduplication, and can be far too high. They therefore count only if no measurement has replaced them within seconds.
+//! Retention subtracts what it deletes (`queen.release_bytes`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,6 +34,12 @@ struct Estimate {
     own_bytes: Arc<AtomicI64>,
 }
 
+impl Estimate {
+    fn is_full(&self) -> bool {
+        self.shared_bytes >= self.limit
+    }
+}
+
 #[derive(Debug)]
 pub struct QueueSizes {
     store: Store,
@@ -51,6 +58,9 @@ impl QueueSizes {
             if had_limits || sizes.store.has_work(EXCHANGE_INTERVAL, |survey| survey.has_size_limits).await {
                 paced(sizes.exchange()).await?;
             }
+            if sizes.has_full_queue() {
+                sizes.store.recheck_full_queues().await?;
+            }
             StoreResult::Ok(())
         });
         for _ in 0..MEASURING_TASKS {
@@ -63,6 +73,10 @@ impl QueueSizes {
         }
     }
 
+    fn has_full_queue(&self) -> bool {
+        self.estimates.load().values().flat_map(HashMap::values).any(Estimate::is_full)
+    }
+
     /// Counts messages, given by queue and size. If one of the queues is full, it counts none and fails.
     pub(super) fn admit<'a>(
         &self,
@@ -73,7 +87,7 @@ impl QueueSizes {
         let Some(queues) = estimates.get(&tenant) else { return Ok(()) };
         let limited = messages.filter_map(|(name, bytes)| Some((name, queues.get(name)?, bytes)));
         for (name, queue, _) in limited.clone() {
-            if queue.shared_bytes >= queue.limit {
+            if queue.is_full() {
                 return Err(BrokerError::queue_full(name, queue.limit));
             }
         }

@@ -59,6 +59,11 @@ impl Store {
         query.execute(&self.claims).timed(DURING).await.map(drop)
     }
 
+    /// Makes retention check the full queues again whose slowest group has moved.
+    pub async fn recheck_full_queues(&self) -> StoreResult<()> {
+        sqlx::query(sql_file!("recheck_full_queues")).execute(&self.claims).timed(DURING).await.map(drop)
+    }
+
     /// Returns the cheapest measurement first.
     pub async fn take_due_measurements(&self) -> StoreResult<Vec<Measurement>> {
         sqlx::query_as(sql_file!("take_due_measurements")).fetch_all(&self.claims).timed(DURING).await

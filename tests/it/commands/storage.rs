@@ -91,6 +91,28 @@ async fn the_size_of_a_queue_includes_the_overhead_of_its_segments_and_partition
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_queue_reopens_when_its_slowest_group_has_caught_up() {
+    let broker = TestBroker::tuned(Road::Fused, |config| {
+        (config.retention.interval_ms, config.statistics.stats_interval_ms) = (40, 200);
+    })
+    .await;
+    let options = json!({ "maxStoredBytes": "100kB", "retentionEnabled": true, "completedRetentionSeconds": 60 });
+    broker.configure("q", options).await;
+    let pop = |group: &str| Pop::queue("q").group(group).all().auto_ack().partitions(500).batch(500);
+    let drain = async |group: &str| while !broker.pop(&pop(group)).await.is_empty() {};
+    drain("slow").await;
+    broker.push(small_items("q", |n| format!("p{n}"))).await;
+    eventually(2 * PATIENCE, async || push(&broker, &item("q", 0)).await.status == 429).await;
+    drain("fast").await;
+    broker.db.age(86_400).await;
+    let unpostponed = "SELECT count(*) FROM queen.log_age_lists WHERE kind = 0 AND oldest_at < now()";
+    eventually(2 * PATIENCE, async || number(&broker, unpostponed).await == 0).await;
+    push(&broker, &item("q", 0)).await.expect(429);
+    drain("slow").await;
+    eventually(2 * PATIENCE, async || push(&broker, &item("q", 0)).await.status == 201).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_dead_letters_are_listed_deleted_and_expired() {
     let broker = TestBroker::start().await;
     for id in ["oldest", "middle", "newest"] {
