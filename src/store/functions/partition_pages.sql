@@ -22,10 +22,15 @@ RETURNS SETOF queen.log_partitions LANGUAGE sql STABLE AS $$
 $$;
 GRANT EXECUTE ON FUNCTION queen.descending_page TO PUBLIC;
 
--- Returns a row if the partition may have unread messages for the group `g`.
-CREATE OR REPLACE FUNCTION queen.backlog_in(g queen.consumer_groups, part bigint, log_start bigint, last_offset bigint, last_write_at timestamptz)
-RETURNS TABLE (since timestamptz) LANGUAGE sql STABLE AS $$
-    SELECT last_write_at FROM (SELECT (SELECT committed FROM queen.cursor_by_key(part, g.id)) WHERE last_offset >= log_start OFFSET 0) c
+-- Returns a row if the partition may have unread messages for the group `g`. If `is_dated`, then `since` is the commit time of the first
+-- of them, in milliseconds since 1970.
+CREATE OR REPLACE FUNCTION queen.backlog_in(g queen.consumer_groups, part bigint, log_start bigint, last_offset bigint,
+    last_write_at timestamptz, is_dated boolean)
+RETURNS TABLE (since bigint) LANGUAGE sql STABLE AS $$
+    SELECT (1000 * date_part('epoch', coalesce(CASE WHEN is_dated AND greatest(c.committed + 1, log_start) < last_offset THEN (
+        SELECT created_at FROM queen.log_segments WHERE partition_id = part AND base_offset BETWEEN log_start AND greatest(c.committed + 1, log_start)
+        ORDER BY base_offset DESC LIMIT 1) END, last_write_at)))::bigint
+    FROM (SELECT (SELECT committed FROM queen.cursor_by_key(part, g.id)) WHERE last_offset >= log_start OFFSET 0) c
     WHERE coalesce(c.committed < last_offset,
         g.mode IS DISTINCT FROM 'new' OR last_write_at >= queen.start_time(g.subscribed_at, g.registered_at) - interval '1 minute')
 $$;

@@ -157,6 +157,8 @@ async fn long_polls_time_out_and_get_new_messages_while_the_first_scan_hangs() {
             SELECT id, 'p' || n FROM queen.queues, generate_series(1, 1000) n";
         broker.db.execute(fill).await;
         broker.push_ids("q", "y", ["stored"]).await;
+        // The first page would find the message through these.
+        broker.db.execute("DELETE FROM queen.log_age_lists").await;
         let mut lock = broker.db.pool.begin().await.unwrap();
         sqlx::query("LOCK queen.scan_marks").execute(&mut *lock).await.unwrap();
         let pop = pop.wait_ms(200);
@@ -169,4 +171,45 @@ async fn long_polls_time_out_and_get_new_messages_while_the_first_scan_hangs() {
         });
         assert_eq!(popped.ids(), ["stored"], "{options}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_catch_up_serves_the_oldest_unread_messages_first() {
+    let mut wide = Wide::empty().await;
+    let item = |partition: String, id: String| json!({ "queue": "q", "partition": partition, "transactionId": id, "payload": 1 });
+    let push = async |client: Client, prefix: &str, count: usize, age: &str| {
+        client.push((0..count).map(|n| item(format!("{prefix}{n}"), format!("{age}-{n}"))).collect()).await;
+    };
+    push(wide.broker.client(), "a", 1_100, "consumed").await;
+    assert_eq!(drain(&wide.broker.client()).await.len(), 1_100);
+    // The partitions with the oldest unread messages have the last names, and the newest messages too.
+    for (prefix, count, age) in [("z", 50, "oldest"), ("m", 50, "older"), ("a", 1_100, "new"), ("z", 50, "newest")] {
+        wide.db.age(600).await;
+        wide.db.execute("UPDATE queen.log_partitions SET last_write_at = last_write_at - interval '10 minutes'").await;
+        push(wide.broker.client(), prefix, count, age).await;
+    }
+    wide.broker.terminate();
+    wide.db.execute("DELETE FROM queen.scan_marks").await;
+    wide.broker.restart().await;
+    let client = wide.broker.client();
+    // This pop starts the scan, and the mark shows its end.
+    let first = client.pop(&pop().batch(1)).await;
+    eventually(PATIENCE, async || wide.mark_version().await.is_some()).await;
+    let mut ids: Vec<String> = first.ids().into_iter().map(str::to_owned).collect();
+    for _ in 0..100 {
+        ids.push(client.pop(&pop().batch(1)).await.ids()[0].to_owned());
+    }
+    let count = |ids: &[String], age: &str| ids.iter().filter(|id| id.starts_with(age)).count();
+    assert_eq!((count(&ids[..51], "oldest-"), count(&ids, "older-")), (50, 50), "{ids:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_pop_of_a_wide_queue_gets_the_message_that_expires_next() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "z", ["old", "next"]).await;
+    broker.db.age(600).await;
+    broker
+        .push((0..1_100).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect())
+        .await;
+    assert_eq!(broker.pop(&pop().batch(1)).await.ids(), ["old"]);
 }

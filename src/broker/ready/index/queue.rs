@@ -72,6 +72,18 @@ impl ReadyQueue {
         }
     }
 
+    /// Moves those of the partitions that are in the queue to its front, in the given order. The ages stay in their
+    /// positions.
+    pub fn move_to_front(&mut self, partitions: impl Iterator<Item = PartitionId>) {
+        let mut unplaced = self.members.clone();
+        let is_unplaced = |partition: &PartitionId| {
+            let (block, bit) = block_and_bit(*partition);
+            unplaced.get_mut(&block).filter(|word| **word & bit != 0).map(|word| *word &= !bit).is_some()
+        };
+        let order: Vec<PartitionId> = partitions.chain(self.iter()).filter(is_unplaced).collect();
+        self.order.iter_mut().zip(order).for_each(|(entry, partition)| entry.0 = partition);
+    }
+
     /// Removes the partition that has waited longest.
     pub fn pop(&mut self) -> Option<PartitionId> {
         let (partition, _) = self.order.pop_front()?;
@@ -138,6 +150,14 @@ mod tests {
         assert!(allocated_bytes(&queue) < 17 * partitions as usize);
         assert!((0..partitions).all(|id| queue.pop() == Some(PartitionId(id))));
         assert_eq!(allocated_bytes(&queue), 0);
+    }
+
+    #[test]
+    fn only_members_move_to_the_front_and_each_only_once() {
+        let mut queue = ReadyQueue::default();
+        assert!([1, 2, 3, 100].into_iter().all(|id| queue.push(PartitionId(id))));
+        queue.move_to_front([100, 7, 2, 100].into_iter().map(PartitionId));
+        assert!(std::iter::from_fn(|| queue.pop()).eq([100, 2, 1, 3].map(PartitionId)));
     }
 
     proptest! {

@@ -278,6 +278,11 @@ impl GroupState {
         self.queue.move_recent_to_front(partition);
     }
 
+    /// Moves those of the partitions that are listed to the front of the queue, in the given order.
+    pub fn serve_first(&mut self, partitions: impl Iterator<Item = PartitionId>) {
+        self.queue.move_to_front(partitions);
+    }
+
     /// Adds a pop to the wait list. Pops are woken in arrival order, and each only once.
     pub fn park(&mut self, waiter: &Arc<Waiter>) {
         self.pops.park(waiter);

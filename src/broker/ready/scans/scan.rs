@@ -12,10 +12,11 @@ use roaring::RoaringTreemap;
 use tokio::sync::Semaphore;
 
 use super::checker::Checker;
+use super::order::{AgeOrder, sort_by_age};
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::index::ReadyGroup;
 use crate::ids::PartitionId;
-use crate::store::messages::partition_pages::Unscanned;
+use crate::store::messages::partition_pages::{Backlog, Unscanned};
 use crate::store::messages::scan_marks::{FullScan, ScanMark, ScanStart};
 use crate::store::{Store, StoreResult};
 
@@ -108,6 +109,7 @@ pub struct Scan {
     unconfirmed: RoaringTreemap,
     /// The partitions with unread messages. It stops growing beyond `PENDING_MAX`.
     pending: Vec<PartitionId>,
+    order: AgeOrder,
 }
 
 impl Scan {
@@ -124,9 +126,16 @@ impl Scan {
 
     /// Takes one step. After an error, the step can be repeated.
     pub async fn advance(&mut self, reader: &Reader, group: &Arc<ReadyGroup>) -> BrokerResult<()> {
-        let store = &reader.store;
+        self.read_next(reader, group).await?;
+        let is_done = self.is_done();
+        self.order.apply(group, is_done);
+        Ok(())
+    }
+
+    async fn read_next(&mut self, reader: &Reader, group: &Arc<ReadyGroup>) -> BrokerResult<()> {
+        let (store, is_first) = (&reader.store, self.reason == Reason::First);
         if let Some(page) = self.listed.rchunks(PAGE as usize).next() {
-            let (checked, mut pending) = (page.len(), store.pending_among(group.id, page).await?);
+            let (checked, mut pending) = (page.len(), store.pending_among(group.id, page, is_first).await?);
             pending.reverse();
             self.found(reader, group, checked as u64, pending).await?;
             self.listed.truncate(self.listed.len() - checked);
@@ -134,7 +143,14 @@ impl Scan {
         }
         match &self.step {
             Step::FirstPage => {
-                let page = store.page_partitions(group.queue, group.id, &Unscanned::default(), PAGE as i64).await?;
+                let all = Unscanned::default();
+                let mut page = store.page_partitions(group.queue, group.id, &all, PAGE as i64, is_first).await?;
+                if is_first && page.scanned == PAGE {
+                    // Otherwise the messages that expire next would wait until the scan reaches their names.
+                    let mut oldest = store.oldest_partitions(group.queue, PAGE as i64).await?;
+                    oldest.retain(|partition| page.pending.iter().all(|backlog| backlog.partition != *partition));
+                    page.pending.extend(store.pending_among(group.id, &oldest, true).await?);
+                }
                 if page.scanned == 0 && !store.group_exists(group.id).await? {
                     group.set_gone();
                 }
@@ -148,7 +164,7 @@ impl Scan {
                 self.has_listed_newest = true;
             }
             Step::Pages(unscanned) => {
-                let page = store.page_partitions(group.queue, group.id, unscanned, PAGE as i64).await?;
+                let page = store.page_partitions(group.queue, group.id, unscanned, PAGE as i64, is_first).await?;
                 self.found(reader, group, page.scanned, page.pending).await?;
                 self.step = if page.scanned < PAGE { Step::End } else { Step::Pages(page.rest) };
                 self.paged += page.scanned;
@@ -214,10 +230,16 @@ impl Scan {
         reader: &Reader,
         group: &Arc<ReadyGroup>,
         checked: u64,
-        pending: Vec<PartitionId>,
+        mut backlogs: Vec<Backlog>,
     ) -> BrokerResult<()> {
+        let due_before = self.due;
+        sort_by_age(&mut backlogs);
+        let pending: Vec<PartitionId> = backlogs.iter().map(|backlog| backlog.partition).collect();
         if self.reason != Reason::NewMark {
             self.check(reader, group, &pending).await?;
+        }
+        if self.reason == Reason::First && self.due > due_before {
+            self.order.add(&backlogs);
         }
         metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(checked);
         self.checked += checked;

@@ -8,6 +8,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
 use super::checker::Checker;
+use super::order::sort_by_age;
 use super::scan::{Reader, Reason, Scan};
 use super::schedule::ScanSchedule;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -17,7 +18,7 @@ use crate::broker::ready::peers::PeerBrokers;
 use crate::broker::ready::waiters::keyed::{KeyedWaiters, WakeKey};
 use crate::ids::{GroupId, PartitionId};
 use crate::pinning;
-use crate::store::messages::partition_pages::PartitionCandidate;
+use crate::store::messages::partition_pages::{Backlog, PartitionCandidate};
 use crate::store::{Store, StoreError};
 
 /// How many scans may read the whole table of partitions concurrently. Each can hold a connection for seconds.
@@ -189,11 +190,16 @@ impl Scanner {
         each: i64,
     ) -> BrokerResult<()> {
         metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(candidates.len() as u64);
-        let mut by_group: HashMap<GroupId, (i64, Vec<PartitionId>)> = HashMap::new();
+        let mut backlogs: HashMap<GroupId, (i64, Vec<Backlog>)> = HashMap::new();
         for (group, candidate) in candidates {
-            let (seen, pending) = by_group.entry(group).or_default();
+            let (seen, pending) = backlogs.entry(group).or_default();
             *seen += 1;
-            pending.extend(candidate.pending.then_some(candidate.id));
+            pending.extend(candidate.backlog());
+        }
+        let mut by_group: HashMap<GroupId, (i64, Vec<PartitionId>)> = HashMap::new();
+        for (group, (seen, mut pending)) in backlogs {
+            sort_by_age(&mut pending);
+            by_group.insert(group, (seen, pending.iter().map(|backlog| backlog.partition).collect()));
         }
         let unscanned = || groups.iter().filter(|group| !group.is_scanned());
         let found = unscanned().filter_map(|group| Some((group, by_group.get(&group.id)?.1.as_slice())));

@@ -106,9 +106,9 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
 async fn scan_for_unread(stores: &[&Store], queue: QueueId, group: GroupId) -> (u64, Vec<i64>) {
     let (mut unscanned, mut walked, mut pending) = (Unscanned::default(), 0, Vec::new());
     for store in stores.iter().cycle().take(10) {
-        let page = store.page_partitions(queue, group, &unscanned, 2).await.unwrap();
+        let page = store.page_partitions(queue, group, &unscanned, 2, true).await.unwrap();
         walked += page.scanned;
-        pending.extend(page.pending.iter().map(|partition| partition.0));
+        pending.extend(page.pending.iter().map(|backlog| backlog.partition.0));
         if page.scanned < 2 {
             break;
         }
