@@ -4,6 +4,7 @@
 mod agenda;
 mod barred;
 pub mod check_queue;
+pub mod claims;
 pub mod gathering;
 mod group;
 pub mod holds;

@@ -20,6 +20,7 @@ use foldhash::{HashMap, HashSet};
 use super::agenda::Enrolment;
 use super::barred::Barred;
 use super::check_queue::{Check, CheckQueue, Progress, REPORT_GRACE};
+use super::claims::Claims;
 use super::holds::{Change, Hold, Readiness, Release};
 use super::pops::WaitingPops;
 use super::queue::ReadyQueue;
@@ -87,8 +88,8 @@ pub struct GroupState {
     is_gated: bool,
     /// How many of the latest pops in a row were filled by their first partition, although they could take several.
     pub filled_by_one: u8,
-    /// The claims since the schedule of the group's scans last took this count.
-    pub claims: u64,
+    /// The claims since the schedule of the group's scans last took them.
+    pub claims: Claims,
 }
 
 impl GroupState {
@@ -156,7 +157,7 @@ impl GroupState {
     /// Records the result of a pop's attempt to lease a partition that it got from [`Self::take`].
     pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) {
         let Some(Entry::Taken { marked, released, change }) = self.entries.get(&partition).copied() else { return };
-        self.claims += 1;
+        self.claims.note(partition);
         self.note_tried(partition, verdict);
         match verdict {
             Readiness::Empty if !marked => drop(self.entries.remove(&partition)),

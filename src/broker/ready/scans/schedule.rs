@@ -1,11 +1,13 @@
 //! Decides when to renew a group's scan mark, and when a wide queue gets its routine scan.
 //!
 //! The cost of a scan is counted in partitions checked rather than in time, so that a stalled database cannot postpone
-//! the next scan.
+//! the next scan. A scan checks every partition that was written since the mark, so traffic that spreads over very many
+//! partitions makes scans rare. Its marks would be outdated within a minute anyway.
 
 use std::time::{Duration, Instant};
 
 use super::scan::{PAGE, PENDING_MAX, Reason};
+use crate::broker::ready::index::claims::Claims;
 
 /// How often the schedules are consulted.
 pub const SCAN_REVIEW_INTERVAL: Duration = Duration::from_secs(2);
@@ -15,6 +17,8 @@ pub const ROUTINE_INTERVAL: Duration = Duration::from_secs(300);
 const BUSY_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause between scans for each partition that they check. It is about 200 times as long as the check takes.
 const MICROS_PER_PARTITION: u64 = 1400;
+/// Traffic delays a scan by at most this, although a growing queue becomes ever more expensive to scan.
+const TRAFFIC_PAUSE_MAX: Duration = Duration::from_mins(30);
 /// A group with fewer claims in one `SCAN_REVIEW_INTERVAL` has gone quiet.
 const QUIET_CLAIMS: u64 = 50;
 /// A group that has gone quiet gets a new mark at once, if that checks at most this many partitions for each claim
@@ -28,7 +32,7 @@ pub struct ScanSchedule {
     /// The ends of the last scan, and of the last scan that was the first or a routine one.
     ends: Option<(Instant, Instant)>,
     is_full_scan_overdue: bool,
-    claims_since_scan: u64,
+    since_scan: Claims,
 }
 
 impl ScanSchedule {
@@ -36,39 +40,66 @@ impl ScanSchedule {
         let now = Instant::now();
         let routine = self.ends.filter(|_| reason != Reason::Routine).map_or(now, |(_, routine)| routine);
         let is_full_scan_overdue = is_full_scan_overdue || self.is_full_scan_overdue && reason != Reason::Routine;
-        *self = ScanSchedule { cost, ends: Some((now, routine)), is_full_scan_overdue, claims_since_scan: 0 };
+        *self = ScanSchedule { cost, ends: Some((now, routine)), is_full_scan_overdue, since_scan: Claims::default() };
     }
 
     pub fn skip_routine(&mut self) {
         self.ends = self.ends.map(|(last, _)| (last, Instant::now()));
+        self.since_scan = Claims::default();
     }
 
     /// `claims` counts since the last call. All `wide_groups` share one budget, so each pauses that many times longer.
-    pub fn due(&mut self, now: Instant, claims: u64, backlog: usize, wide_groups: u64) -> Option<Reason> {
-        self.claims_since_scan += claims;
+    pub fn due(&mut self, now: Instant, claims: Claims, backlog: usize, wide_groups: u64) -> Option<Reason> {
+        let is_quiet = claims.count < QUIET_CLAIMS;
+        self.since_scan.add(claims);
         let (last, routine) = *self.ends.get_or_insert((now, now));
-        let cost = self.cost.unwrap_or(0);
-        let pause = Duration::from_micros(cost.saturating_mul(wide_groups).saturating_mul(MICROS_PER_PARTITION));
+        let pause_for = |cost: u64| Duration::from_micros(cost.saturating_mul(wide_groups * MICROS_PER_PARTITION));
+        let traffic_pause = pause_for(self.since_scan.partitions()).min(TRAFFIC_PAUSE_MAX);
+        let pause = self.cost.map_or(Duration::ZERO, |cost| pause_for(cost).max(traffic_pause));
         let interval = if self.is_full_scan_overdue { BUSY_INTERVAL } else { pause.max(ROUTINE_INTERVAL) };
         if self.cost.is_some() && now >= routine + interval {
             return Some(Reason::Routine);
         }
-        let has_gone_quiet = claims < QUIET_CLAIMS && self.claims_since_scan >= cost / COST_PER_CLAIM_MAX;
-        let is_useful = self.claims_since_scan >= PAGE && backlog <= PENDING_MAX;
-        (is_useful && (has_gone_quiet || now >= last + pause.max(BUSY_INTERVAL))).then_some(Reason::NewMark)
+        let has_gone_quiet = is_quiet && self.since_scan.count >= self.cost.unwrap_or(0) / COST_PER_CLAIM_MAX;
+        // With a longer pause, the routine scans renew the mark just as often.
+        let is_renewal_due = pause < ROUTINE_INTERVAL && now >= last + pause.max(BUSY_INTERVAL);
+        let is_useful = self.since_scan.count >= PAGE && backlog <= PENDING_MAX;
+        (is_useful && (has_gone_quiet || is_renewal_due)).then_some(Reason::NewMark)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::PartitionId;
 
-    /// Returns the first scan that becomes due, and after how many seconds.
-    fn next(cost: Option<u64>, groups: u64, backlog: usize, claims: fn(u64) -> u64) -> Option<(u64, Reason)> {
+    /// Returns the first scan that becomes due, and after how many seconds. The claims go to the `partitions` in turn.
+    fn next_among(
+        partitions: u64,
+        cost: Option<u64>,
+        groups: u64,
+        backlog: usize,
+        rate: fn(u64) -> u64,
+    ) -> Option<(u64, Reason)> {
         let mut schedule = ScanSchedule::default();
         schedule.scanned(Reason::First, cost, false);
-        let start = Instant::now();
-        (0..9_000).find_map(|n| Some((n, schedule.due(start + Duration::from_secs(n), claims(n), backlog, groups)?)))
+        let (start, mut ids) = (Instant::now(), (0..partitions).cycle());
+        (0..9_000).find_map(|n| {
+            let mut claims = Claims::default();
+            ids.by_ref().take(rate(n) as usize).for_each(|id| claims.note(PartitionId(2 * id.cast_signed())));
+            Some((n, schedule.due(start + Duration::from_secs(n), claims, backlog, groups)?))
+        })
+    }
+
+    fn next(cost: Option<u64>, groups: u64, backlog: usize, rate: fn(u64) -> u64) -> Option<(u64, Reason)> {
+        next_among(1_000, cost, groups, backlog, rate)
+    }
+
+    #[test]
+    fn traffic_to_very_many_partitions_makes_scans_rare() {
+        let (seconds, reason) = next_among(1_000_000, Some(25_000), 1, 0, |_| 4_000).unwrap();
+        assert!((1_350..1_450).contains(&seconds) && reason == Reason::Routine, "{seconds} s, {reason:?}");
+        assert_eq!(next_among(1 << 40, Some(25_000), 1, 0, |_| 1_000), Some((1_800, Reason::Routine)));
     }
 
     #[test]
