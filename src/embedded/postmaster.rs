@@ -22,8 +22,8 @@ use super::previous::first_line_pid;
 use super::programs::Programs;
 use super::settings::DURABLE;
 
-/// How long startup may take, including crash recovery.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long startup may take, including a crash recovery that replays up to 16 GB of WAL.
+const START_TIMEOUT: Duration = Duration::from_mins(20);
 /// The timeout for PostgreSQL's "fast" shutdown, which writes a checkpoint.
 const FAST_STOP: Duration = Duration::from_secs(30);
 /// The timeout for PostgreSQL's "immediate" shutdown.

@@ -69,10 +69,13 @@ log_lock_waits = on
     )
 }
 
-/// Returns `max_wal_size` for the cluster: a tenth of the space that it has or can get, and at most 4 GB.
+/// Returns `max_wal_size` for the cluster: a tenth of the space that it has or can get, and at most 16 GB.
+///
+/// In a wide queue with a long history, nearly every message changes an index page of its own, and the first change after
+/// each checkpoint writes the whole page to the WAL.
 pub(super) fn wal_mib(cluster: &Path) -> u64 {
     let usable = disk_bytes(cluster).map_or(u64::MAX, |(_, available)| available.unsigned_abs() + tree_bytes(cluster));
-    (usable / 10 / MIB).clamp(8, 4096)
+    (usable / 10 / MIB).clamp(8, 16_384)
 }
 
 fn tree_bytes(directory: &Path) -> u64 {
