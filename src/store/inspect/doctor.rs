@@ -19,6 +19,24 @@ pub struct ServerSettings {
     pub invalid_indexes: Vec<String>,
 }
 
+/// The whole pages that the server has written to its WAL since its statistics were reset, and the settings that decide how many.
+#[derive(Clone, Debug, Default, sqlx::FromRow)]
+pub struct PageImages {
+    pub images: i64,
+    /// An estimate of the messages that were stored in the same time.
+    pub messages: f64,
+    pub seconds: f64,
+    pub checkpoint_seconds: i32,
+    pub is_compressed: bool,
+}
+
+const PAGE_IMAGES: &str = "SELECT wal_fpi AS images, pg_stat_get_tuples_inserted('queen.log_segments'::regclass) \
+         * (SELECT greatest(sum(segment_messages) / nullif(sum(segments), 0), 1)::float8 FROM queen.stats) AS messages, \
+       date_part('epoch', now() - coalesce(stats_reset, pg_postmaster_start_time())) AS seconds, \
+       (SELECT setting::int FROM pg_settings WHERE name = 'checkpoint_timeout') AS checkpoint_seconds, \
+       current_setting('wal_compression') <> 'off' AS is_compressed \
+     FROM pg_stat_wal";
+
 impl Store {
     /// Checks the database. Like [`Store::ping`], it waits only for the checkout timeout.
     pub async fn check(&self) -> StoreResult<DatabaseCheck> {
@@ -46,6 +64,10 @@ impl Store {
         let query = sequences::query(&self.pool, false).timed("database report").await?;
         let positions = sequences::positions(&self.pool, query).timed("database report").await?;
         Ok(positions.into_iter().filter(sequences::Position::is_behind).map(|position| position.name).collect())
+    }
+
+    pub async fn page_images(&self) -> StoreResult<PageImages> {
+        sqlx::query_as(PAGE_IMAGES).fetch_one(&self.pool).timed("database report").await
     }
 
     pub async fn server_settings(&self) -> StoreResult<ServerSettings> {

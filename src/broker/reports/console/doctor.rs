@@ -1,6 +1,7 @@
 //! The checks behind `regent doctor`: they find unsafe or slow configurations and advise how to fix them.
 
 mod clock;
+mod page_images;
 mod problems;
 
 use std::time::{Duration, Instant};
@@ -92,6 +93,8 @@ impl Console {
         if disk.is_some() {
             // The embedded database's WAL is sized to its disk.
             findings.retain(|finding| finding.what != "max_wal_size" || finding.verdict == Severity::Good);
+        } else {
+            findings.push(page_images::check(&self.store.page_images().await?, server.max_wal_size));
         }
         findings.push(clock::finding(&self.store.future_times().await?));
         self.problems.check_now().await;

@@ -2,6 +2,7 @@
 
 mod boot;
 mod ids;
+mod page_images;
 mod restricted;
 mod settings;
 mod vacuum;
