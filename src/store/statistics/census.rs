@@ -15,16 +15,11 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use sqlx::types::Json;
 
-use super::backlog::position_lag;
-use super::lease_acks::last_progress;
-use super::schedule::{Due, SMALL_COST_MAX, basis};
+use super::schedule::{Due, SMALL_COST_MAX};
 use crate::ids::QueueId;
 use crate::store::Store;
-use crate::store::catalog::columns::consumed;
-use crate::store::catalog::positions::{position_part, start_of};
 use crate::store::cursors::claims::general::STUCK_DELIVERIES;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
 use crate::store::statement::{compact, sql_file, variant};
 
 /// A census that costs more than this takes seconds.
@@ -49,24 +44,11 @@ const LEASED_INTERVALS: u32 = 3;
 const MARK_LIFE_MIN: Duration = Duration::from_mins(5);
 const MARK_MICROS_PER_PAIR: u64 = 1_400;
 
-static SURVEY: LazyLock<String> = LazyLock::new(|| {
-    compact(include_str!("sql/survey.sql"))
-        .replace("{basis}", basis!())
-        .replace("{small_queue}", descending_page!("q.id", "NULL::text", "$2", "$4"))
-});
 static COUNT_BY_LOOKUPS: LazyLock<String> = LazyLock::new(|| count_statement(false));
 static COUNT_BY_JOIN: LazyLock<String> = LazyLock::new(|| count_statement(true));
 
 fn count_statement(joins: bool) -> String {
     compact(&variant(include_str!("sql/count.sql"), &[("joins", joins)]))
-        .replace("{ages}", sql_file!("ages"))
-        .replace("{has_unregistered}", position_part!(has_unregistered, "u.queue_id"))
-        .replace("{start_of}", start_of!())
-        .replace("{consumed}", consumed!())
-        .replace("{position_lag}", position_lag!())
-        .replace("{lease_progress}", last_progress!("offers.lease_id"))
-        .replace("{cursor_progress}", last_progress!("k.worker_id"))
-        .replace("{delivery_progress}", last_progress!("d.lease_id"))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,7 +203,7 @@ impl Store {
             true => (SMALL_COST_MAX, rules.cost_max.min(SHARED_COST_MAX)),
             false => (rules.cost_max.saturating_mul(ROWS_PER_PAIR), rules.cost_max),
         };
-        let query = sqlx::query_as(SURVEY.as_str()).bind(queues.iter().map(|due| due.queue.0).collect::<Vec<_>>());
+        let query = sqlx::query_as(sql_file!("survey")).bind(queues.iter().map(|due| due.queue.0).collect::<Vec<_>>());
         let query = query.bind(partitions_max.saturating_add(1)).bind(are_small).bind(self.has_old_versions());
         let mut surveys: Vec<Survey> =
             query.bind(rules.pass != Pass::Full).fetch_all(&self.pool).timed("summing queues").await?;

@@ -10,24 +10,6 @@ use crate::store::error::{StoreResult, Timed};
 /// Without its row, a job counts from the start of its lease. After this time, it is a long job either way.
 const KEPT_HOURS: i32 = 2;
 
-/// An SQL expression for the start of the lease `$lease`, or for its last ack if it is a minute old. An ack that is dated
-/// in the future comes from a wrong clock.
-macro_rules! last_progress {
-    ($lease:literal) => {
-        concat!(
-            "greatest(queen.lease_began(",
-            $lease,
-            "), CASE WHEN queen.lease_began(",
-            $lease,
-            ") < statement_timestamp() - interval '1 minute' THEN (SELECT noted.acked_at FROM queen.lease_acks noted \
-               WHERE noted.lease_id = ",
-            $lease,
-            " AND noted.acked_at <= clock_timestamp()) END)"
-        )
-    };
-}
-pub(in crate::store) use last_progress;
-
 impl Store {
     /// Records that these distinct leases have just had an ack. It leaves out unordered leases that hold no more messages.
     pub async fn record_lease_acks(&self, leases: &[Uuid]) -> StoreResult<()> {

@@ -16,33 +16,19 @@ pub const SMALL_COST_MAX: i64 = 200;
 const SWEEP_QUEUES_MAX: i64 = 1_000;
 const SWEEP_COST_MAX: i64 = 8_000;
 
-/// A subquery for the number of `groups` of the queue `q`, and for its `basis`: all that can change its figures without a write
-/// to a partition. Code that makes consumed messages deliverable again updates the group's row (`messages/scan_marks.rs`).
-macro_rules! basis {
-    () => {
-        "(SELECT count(*) AS groups, md5(concat_ws('/', (SELECT queen.xid_origin()), (SELECT back_to FROM queen.clock WHERE one), \
-            q.ordered, q.delayed_processing, q.max_concurrency_per_partition, q.max_rate_per_partition, \
-            string_agg(g.id || ':' || g.writer, ','))) AS basis FROM (SELECT id, xmin AS writer FROM queen.consumer_groups g \
-            WHERE g.queue_id = ANY (ARRAY[q.id]) ORDER BY g.queue_id, g.name OFFSET 0) g)"
-    };
-}
-pub(super) use basis;
-
 /// Finds the changes that no broker has marked. It returns the next small queues in id order, and marks the others if their
 /// basis has changed. A broker that has died may have changed any queue, so all that are not small are marked unless
 /// they were counted since.
 const SWEEP: &str = concat!(
     "WITH page AS MATERIALIZED (SELECT * FROM ( \
          SELECT *, sum(CASE WHEN cost <= $5 THEN greatest(cost, 8) ELSE 0 END) OVER (ORDER BY id + 0) AS total, count(*) OVER () AS visited \
-         FROM (SELECT * FROM queen.queues WHERE id > $2 ORDER BY id LIMIT $3) q, \
+         FROM (SELECT id, fenced, q AS queue FROM queen.queues q WHERE id > $2 ORDER BY id LIMIT $3) q, \
            LATERAL (SELECT coalesce(min(cost), 0) AS cost, min(basis) AS counted_basis, min(counted_at) AS counted_at \
              FROM queen.censuses WHERE queue_id = q.id) m) q WHERE total <= $4), \
      reached AS (UPDATE queen.turns SET reached = coalesce((SELECT max(id) FROM page HAVING max(visited) = $3 OR count(*) < max(visited)), 0) \
        WHERE name = $1), \
      death AS MATERIALIZED (SELECT max(last_seen) + interval '10 seconds' AS at FROM queen.brokers WHERE last_seen < now() - interval '10 seconds'), \
-     outdated AS (SELECT id FROM page q WHERE cost > $5 AND (counted_at > clock_timestamp() OR counted_basis <> (SELECT basis FROM ",
-    basis!(),
-    " b)) UNION SELECT queue_id FROM queen.censuses WHERE due_at > now() AND cost > $5 AND (SELECT at FROM death) IS NOT NULL \
+     outdated AS (SELECT id FROM page q WHERE cost > $5 AND (counted_at > clock_timestamp() OR counted_basis <> (SELECT basis FROM queen.census_basis(queue))) UNION SELECT queue_id FROM queen.censuses WHERE due_at > now() AND cost > $5 AND (SELECT at FROM death) IS NOT NULL \
          AND (counted_at < (SELECT at FROM death)) IS TRUE), \
      marked AS (UPDATE queen.censuses SET due_at = now() WHERE queue_id = ANY (ARRAY ( \
        SELECT m.queue_id FROM outdated o, LATERAL (SELECT queue_id FROM queen.censuses \

@@ -8,9 +8,10 @@ CREATE OR REPLACE FUNCTION queen.jobs_of_cursor(part bigint, stored_from bigint,
 RETURNS TABLE (log_offset bigint, attempts int, failures int, lease_id uuid, due_at timestamptz, last_error bytea, state text, is_due boolean)
 LANGUAGE sql STABLE AS $$
     SELECT j.*, coalesce(j.due_at <= statement_timestamp(), j.state <> 'waiting')
-    FROM (SELECT *, greatest(committed + 1, stored_from) AS first, coalesce(batch_end, attempt_end) AS last,
+    FROM (SELECT c.*, w.leased_until, w.delayed_until, greatest(committed + 1, stored_from) AS first, coalesce(batch_end, attempt_end) AS last,
                  queen.error_offset(last_error) AS failed
-          FROM queen.log_consumers WHERE partition_id = part AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c
+          FROM queen.log_consumers c, queen.cursor_wait(c, true, statement_timestamp()) w
+          WHERE partition_id = part AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c
     CROSS JOIN LATERAL (
         -- The stored due time of a message that was held back says nothing about its delivery.
         (SELECT log_offset, receives, failures, lease_id, CASE WHEN is_waiting IS NOT TRUE THEN due_at END AS due_at, last_error,
@@ -26,8 +27,8 @@ LANGUAGE sql STABLE AS $$
         UNION ALL
         SELECT o, coalesce(c.attempts, 0), CASE WHEN is_failed THEN c.batch_retry_count ELSE 0 END, c.worker_id,
             coalesce(c.lease_expires_at, c.not_before), CASE WHEN o = c.failed THEN c.last_error END,
-            CASE WHEN c.lease_expires_at > statement_timestamp() THEN 'running'
-                 WHEN is_failed AND (c.batch_retry_count > 0 OR o = c.failed OR c.worker_id IS NOT NULL OR c.not_before > statement_timestamp())
+            CASE WHEN c.leased_until IS NOT NULL THEN 'running'
+                 WHEN is_failed AND (c.batch_retry_count > 0 OR o = c.failed OR c.worker_id IS NOT NULL OR c.delayed_until IS NOT NULL)
                  THEN 'retrying' ELSE 'pending' END
         FROM (
             -- The retry state belongs to the message that a nack has named, or else to the first one.

@@ -12,19 +12,22 @@
 --                   retry    It waits for another retry, or for a postponed message.
 -- until           When the last of its waits ends, or has ended. It is later than `at` exactly if there is a reason, and can be `infinity`.
 -- leased_until    The end of its live ordered lease, even during a pause.
+-- delayed_until   The end of its current retry delay, even during a pause.
 -- pause_ends_at   NULL if it is not paused, or if only a resume ends the pause.
 -- last_paused_at  The latest time up to `at` at which it was paused.
 --
 -- Single messages can wait although their cursor does not: for delayedProcessing, windowBuffer, their own retry on an unordered queue, or
 -- a limit (`queen.limited_until`).
 CREATE OR REPLACE FUNCTION queen.cursor_wait(c queen.log_consumers, is_ordered boolean, at timestamptz)
-RETURNS TABLE (reason text, until timestamptz, leased_until timestamptz, is_paused boolean, pause_ends_at timestamptz, last_paused_at timestamptz)
+RETURNS TABLE (reason text, until timestamptz, leased_until timestamptz, delayed_until timestamptz, is_paused boolean,
+    pause_ends_at timestamptz, last_paused_at timestamptz)
 LANGUAGE sql IMMUTABLE AS $$
     SELECT CASE WHEN c.paused_until > at THEN CASE WHEN queen.has_crash_pause(c) THEN 'crashed' ELSE 'paused' END
                 WHEN lease_end > at THEN 'leased'
                 WHEN delay_end > at THEN CASE WHEN queen.held_job(c) IS NULL THEN 'retry' ELSE 'held' END END,
         greatest(c.paused_until, lease_end, delay_end),
         CASE WHEN lease_end > at THEN lease_end END,
+        CASE WHEN delay_end > at THEN delay_end END,
         (c.paused_until > at) IS TRUE,
         CASE WHEN c.paused_until > at THEN nullif(c.paused_until, 'infinity') END,
         CASE WHEN c.paused_until IS NOT NULL THEN least(c.paused_until, at) END

@@ -146,7 +146,8 @@ LANGUAGE sql STABLE AS $$
         queen.position_in(g, part, log_start, last_offset, last_write_at, counts) c
     UNION ALL
     SELECT partition_id, group_id, committed, queen.consumed(c), NULL, NULL, NULL, NULL, NULL, batch_end, worker_id, lease_expires_at,
-        lease_acquired_at, not_before, CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END, NULL, NULL, w.*
+        lease_acquired_at, not_before, CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END, NULL, NULL,
+        w.reason, w.until, w.leased_until, w.is_paused, w.pause_ends_at, w.last_paused_at
     FROM queen.log_consumers c, queen.cursor_wait(c, true, statement_timestamp()) w
     WHERE partition_id = part AND (SELECT g.mode IS NULL FROM queen.consumer_groups g WHERE g.id = group_id)
         AND (SELECT * FROM queen.unregistered_group(queue)) IS NOT NULL

@@ -15,6 +15,16 @@ BEGIN
     FROM queen.log_partitions p
     JOIN queen.consumer_groups g ON g.queue_id + 0 = p.queue_id + 0 AND g.mode IS NOT NULL
     LEFT JOIN queen.log_consumers c ON c.partition_id = p.id AND c.group_id = g.id
-    WHERE p.queue_id + 0 = queue AND (p.last_offset > greatest(c.committed, p.log_start - 1) OR c.paused_until > statement_timestamp());
+    CROSS JOIN queen.cursor_wait(c, true, statement_timestamp()) w
+    WHERE p.queue_id + 0 = queue AND (p.last_offset > greatest(c.committed, p.log_start - 1) OR w.is_paused);
 END $$;
 GRANT EXECUTE ON FUNCTION queen.unfinished_pairs TO PUBLIC;
+
+-- Returns the number of a queue's groups, and its `basis`: all that can change its figures without a write to a partition. Code that makes
+-- consumed messages deliverable again updates the group's row (`messages/scan_marks.rs`). The planner inlines this function.
+CREATE OR REPLACE FUNCTION queen.census_basis(q queen.queues) RETURNS TABLE (groups bigint, basis text) LANGUAGE sql STABLE AS $$
+    SELECT count(*), md5(concat_ws('/', (SELECT queen.xid_origin()), (SELECT back_to FROM queen.clock WHERE one), q.ordered, q.delayed_processing,
+        q.max_concurrency_per_partition, q.max_rate_per_partition, string_agg(g.id || ':' || g.writer, ',')))
+    FROM (SELECT id, xmin AS writer FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[q.id]) ORDER BY g.queue_id, g.name OFFSET 0) g
+$$;
+GRANT EXECUTE ON FUNCTION queen.census_basis TO PUBLIC;

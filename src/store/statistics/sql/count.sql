@@ -15,8 +15,8 @@ SELECT q.id AS queue_id, statement_timestamp() AS at, m.reuse_until, result.*,
     (SELECT count(*) FROM queen.dead_letters WHERE queue_id = q.id)) END AS dead_letters
 FROM jsonb_to_recordset($1) AS u (queue_id int, partitions bigint, appended bigint, is_incremental bool, first int, last int)
 CROSS JOIN LATERAL (
-  SELECT id, lease_time, greatest(delayed_processing, 0) AS delay, max_concurrency_per_partition AS slots, max_rate_per_partition AS rate,
-    {has_unregistered} AS has_unregistered,
+  SELECT id, ordered, lease_time, greatest(delayed_processing, 0) AS delay, max_concurrency_per_partition AS slots, max_rate_per_partition AS rate,
+    (SELECT * FROM queen.unregistered_group(u.queue_id)) IS NOT NULL AS has_unregistered,
     (SELECT true FROM queen.consumer_groups WHERE queue_id + 0 = u.queue_id AND mode IS NOT NULL LIMIT 1) IS NOT NULL AS has_registered
   FROM queen.queues WHERE id = u.queue_id OFFSET 0) q
 LEFT JOIN LATERAL (SELECT reuse_until FROM queen.censuses WHERE queue_id = q.id AND $4
@@ -53,15 +53,16 @@ CROSS JOIN LATERAL (
     SELECT NULL, NULL, NULL, NULL, id, NULL, NULL FROM groups),
   -- Each `OFFSET 0` keeps PostgreSQL from repeating an expression wherever its result is used.
   positions AS NOT MATERIALIZED (
-    SELECT p.id, p.last_offset, p.last_write_at, p.group_id, c.handed_out, c.next_due, c.not_before, c.paused_until, c.running AS slots_taken,
-      c.batch_end, c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at) AS acquired_at, c.rate_at,
-      CASE WHEN c.lease_expires_at > statement_timestamp() THEN c.worker_id END AS lease_id,
-      greatest(coalesce(c.committed, CASE WHEN g.mode IS NOT NULL THEN {start_of} END), p.log_start - 1) AS done,
+    SELECT p.id, p.last_offset, p.last_write_at, p.group_id, c.handed_out, c.next_due, c.running AS slots_taken, c.batch_end,
+      w.until AS held_until, w.leased_until, w.delayed_until, w.is_paused, w.pause_ends_at, coalesce(c.handed_at, c.lease_acquired_at) AS acquired_at, c.rate_at,
+      CASE WHEN w.leased_until IS NOT NULL THEN c.worker_id END AS lease_id,
+      greatest(coalesce(c.committed, CASE WHEN (p.reader).mode IS NOT NULL THEN (
+        SELECT * FROM queen.start_of(p.reader, p.id, p.log_start, p.last_offset, p.last_write_at)) END), p.log_start - 1) AS done,
       CASE WHEN c.attempt_start > c.committed AND c.not_before IS NULL
         THEN c.attempts - c.batch_retry_count - coalesce(c.excused_attempts, 0) END AS uncharged,
       CASE WHEN c.held_offset > c.committed THEN c.batch_retry_count + 2 END AS held_rank,
-      {consumed} + coalesce(c.handed_out - c.committed, 0) AS consumed
-    FROM (SELECT * FROM sources OFFSET 0) p, LATERAL (SELECT (p.stored).*) c, LATERAL (SELECT (p.reader).*) g OFFSET 0),
+      queen.consumed(p.stored) + coalesce(c.handed_out - c.committed, 0) AS consumed
+    FROM (SELECT * FROM sources OFFSET 0) p, LATERAL (SELECT (p.stored).*) c, queen.cursor_wait(p.stored, true, statement_timestamp()) w OFFSET 0),
   backlogs AS NOT MATERIALIZED (
     SELECT c.*, d.jobs, d.retry_at, d.next_at, d.due_at, d.due, d.lease_ids,
       d.waiting - (d.first_waiting = d.first)::int AS waiting_jobs, d.first_waiting, coalesce(c.uncharged, d.uncharged) AS deliveries,
@@ -88,20 +89,20 @@ CROSS JOIN LATERAL (
   pairs AS MATERIALIZED (
     SELECT id, group_id, lag, jobs, offered, is_full, waiting_jobs, first_waiting IS NOT NULL AS has_waiting, consumed, next_at, held_rank,
       -- A partition that works at its limit is free for a moment after each ack or token, so it counts as limited for a little longer.
-      CASE WHEN paused_until > statement_timestamp() THEN 'p'::"char" WHEN lag = 0 THEN NULL WHEN lease_id IS NOT NULL THEN 'l'
-        WHEN not_before > statement_timestamp() THEN 'w' WHEN offered = 0 THEN CASE WHEN lease_ids IS NULL THEN 'w'::"char" ELSE 'l' END
+      CASE WHEN is_paused THEN 'p'::"char" WHEN lag = 0 THEN NULL WHEN lease_id IS NOT NULL THEN 'l'
+        WHEN held_until > statement_timestamp() THEN 'w' WHEN offered = 0 THEN CASE WHEN lease_ids IS NULL THEN 'w'::"char" ELSE 'l' END
         WHEN is_full OR token_at + interval '0.5 s' > statement_timestamp() OR filled_at + interval '10 s' > statement_timestamp() THEN 'f'
         ELSE 'r' END AS state,
-      lag > 0 AND (deliveries >= $3) IS TRUE AS is_stuck, lag > 0 AND coalesce(not_before, retry_at) > statement_timestamp() AS is_retrying,
+      lag > 0 AND (deliveries >= $3) IS TRUE AS is_stuck, lag > 0 AND coalesce(delayed_until, retry_at) IS NOT NULL AS is_retrying,
       CASE WHEN lease_id IS NOT NULL THEN least(greatest(batch_end - done, 0), lag) ELSE coalesce(cardinality(lease_ids), 0) END AS running,
       CASE WHEN lease_id IS NOT NULL AND coalesce(deliveries, 0) <= 1 THEN lag END AS leased_backlog,
       CASE WHEN lease_id IS NOT NULL AND lag > 0 THEN ARRAY[lease_id] ELSE lease_ids END AS lease_ids,
-      CASE WHEN lease_id IS NOT NULL THEN least(acquired_at, {lease_progress}) ELSE acquired_at END AS delivered_at,
+      CASE WHEN lease_id IS NOT NULL THEN least(acquired_at, (SELECT * FROM queen.last_progress(lease_id))) ELSE acquired_at END AS delivered_at,
       CASE WHEN num_nonnulls(lease_id, lease_ids) = 0 THEN least(last_write_at, due_at)
         ELSE least(last_write_at, due_at, (SELECT min(queen.lease_began(id)) FROM unnest(lease_ids || lease_id) AS id)) END AS waited_at,
-      CASE WHEN num_nonnulls(paused_until, not_before, lease_id, token_at, filled_at) = 0 AND undelayed >= last_offset THEN next_at
-        WHEN lag > 0 OR paused_until IS NOT NULL THEN (
-          SELECT min(at) FROM (VALUES (next_at), (paused_until), (not_before), (lease_expires_at), (token_at + interval '0.5 s'),
+      CASE WHEN num_nonnulls(held_until, token_at, filled_at) = 0 AND undelayed >= last_offset THEN next_at
+        WHEN lag > 0 OR is_paused THEN (
+          SELECT min(at) FROM (VALUES (next_at), (held_until), (pause_ends_at), (delayed_until), (leased_until), (token_at + interval '0.5 s'),
             (token_at + interval '10 s'), (filled_at + interval '10 s'),
             (queen.waiting_since(id, undelayed + 1, last_offset, q.delay))) AS ends (at) WHERE at > statement_timestamp()) END AS changes_at
     FROM offers),
@@ -126,8 +127,10 @@ CROSS JOIN LATERAL (
           SELECT id, lag, running FROM listed WHERE t.partitions > 100
           ORDER BY (id = ANY ((SELECT oldest_partitions FROM queen.group_stats WHERE group_id = t.group_id)::bigint[])) IS TRUE DESC,
             waited_at, id LIMIT 100))
-      {ages}
-      HAVING t.state IS NOT NULL) a ON true),
+      SELECT (SELECT string_agg(id::text, ',') FROM slowest) AS slowest, a.*
+      FROM (SELECT array_agg(id) AS ids, array_agg(lag) AS lags, array_agg(running) AS runnings FROM sample WHERE lag > 0) x,
+        queen.sample_ages(t.group_id, x.ids, x.lags, x.runnings, t.has_waiting, q.ordered, q.delay, q.slots, q.rate) a
+      WHERE t.state IS NOT NULL) a ON true),
   held AS MATERIALIZED (
     SELECT group_id, lease_id, count(*) AS messages, count(DISTINCT id) AS partitions
     FROM (SELECT group_id, id, unnest(lease_ids) AS lease_id FROM pairs WHERE lease_ids IS NOT NULL) l GROUP BY group_id, lease_id),
@@ -141,9 +144,10 @@ CROSS JOIN LATERAL (
   -- The join has left out the finished pairs.
   cursor_totals AS MATERIALIZED (
     SELECT jsonb_object_agg(group_id, to_jsonb(c)) AS by_group FROM (
-      SELECT group_id, sum({consumed} + coalesce(c.handed_out - c.committed, 0)) AS consumed, max(coalesce(handed_at, lease_acquired_at))
-        FILTER (WHERE (lease_expires_at > statement_timestamp()) IS NOT TRUE) AS delivered_at
-      FROM queen.log_consumers c WHERE group_id + 0 = ANY (ARRAY (SELECT id FROM groups)) GROUP BY group_id) c),
+      SELECT group_id, sum(queen.consumed(c) + coalesce(c.handed_out - c.committed, 0)) AS consumed, max(coalesce(handed_at, lease_acquired_at))
+        FILTER (WHERE w.leased_until IS NULL) AS delivered_at
+      FROM queen.log_consumers c, queen.cursor_wait(c, true, statement_timestamp()) w
+      WHERE group_id + 0 = ANY (ARRAY (SELECT id FROM groups)) GROUP BY group_id) c),
 \else
   cursor_totals AS (SELECT NULL::jsonb AS by_group),
 \endif

@@ -18,7 +18,7 @@ CROSS JOIN (SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS hori
 CROSS JOIN unnest($1::int[]) AS u (id)
 CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = u.id OFFSET 0) q
 LEFT JOIN LATERAL (SELECT * FROM queen.censuses WHERE queue_id = q.id OFFSET 0) m ON true
-CROSS JOIN LATERAL {basis} b
+CROSS JOIN queen.census_basis(q) b
 CROSS JOIN LATERAL (
   -- A row's xmin has 32 bits, so a mark expires long before they wrap around.
   SELECT CASE WHEN $5 AND NOT $3 AND m.basis = b.basis AND m.unfinished IS NOT NULL AND h.horizon - m.horizon < 1000000000
@@ -31,7 +31,7 @@ CROSS JOIN LATERAL (
     -- A frozen row keeps its xmin, which can have any age. At worst such a row is counted needlessly.
     array_agg(id) FILTER (WHERE k.age_max IS NULL OR age(writer) BETWEEN 0 AND k.age_max) AS written
   FROM (
-    SELECT id, last_offset, log_start, initial_offset, last_write_at, NULL::xid AS writer FROM {small_queue} WHERE $3
+    SELECT id, last_offset, log_start, initial_offset, last_write_at, NULL::xid AS writer FROM queen.descending_page(q.id, NULL, $2, $4) WHERE $3
     UNION ALL
     SELECT id, last_offset, log_start, initial_offset, last_write_at, xmin FROM queen.log_partitions
     WHERE NOT $3 AND NOT k.fills_table AND queue_id = q.id
