@@ -119,32 +119,6 @@ macro_rules! position_of {
     };
 }
 
-/// SQL for a `FROM` list that pairs each partition `p` of the queues that match `$queues` with each consumer group's position `c` in it. It
-/// reads the groups and the partitions of each queue once. The partitions are sorted by id, so that consecutive lookups
-/// of cursors and segments use the same pages.
-macro_rules! positions_of_queues {
-    ($queues:literal) => {
-        concat!(
-            "(SELECT id, max_concurrency_per_partition, max_rate_per_partition FROM queen.queues WHERE ",
-            $queues,
-            " OFFSET 0) q CROSS JOIN LATERAL ( \
-               WITH partitions AS MATERIALIZED (SELECT id, name, log_start, last_offset, last_write_at FROM queen.log_partitions \
-                 WHERE queue_id = q.id ORDER BY id + 0) \
-               SELECT c.* FROM queen.consumer_groups g CROSS JOIN LATERAL (SELECT p.name, p.log_start, p.last_offset, ",
-            $crate::store::catalog::positions::position_part!(registered_columns),
-            "FROM partitions p ",
-            $crate::store::catalog::positions::position_part!(join_cursor),
-            "OFFSET 0) c WHERE g.queue_id + 0 = q.id AND g.mode IS NOT NULL \
-             UNION ALL \
-             SELECT p.name, p.log_start, p.last_offset, c.* FROM partitions p CROSS JOIN LATERAL (",
-            $crate::store::catalog::positions::position_part!(unregistered_cursors),
-            "OFFSET 0) c WHERE ",
-            $crate::store::catalog::positions::position_part!(has_unregistered, "q.id"),
-            ") c CROSS JOIN LATERAL (SELECT c.name, c.log_start, c.last_offset) p"
-        )
-    };
-}
-
 /// A subquery for the unfinished messages up to `handed_out` of the position `c` in partition `p`. `leased_until` is NULL
 /// unless the message has a live lease. It is empty on an ordered queue.
 macro_rules! unfinished {
@@ -155,4 +129,4 @@ macro_rules! unfinished {
     };
 }
 
-pub(in crate::store) use {position_of, position_part, positions, positions_of_queues, start_of, unfinished};
+pub(in crate::store) use {position_of, position_part, positions, start_of, unfinished};

@@ -6,15 +6,12 @@ use futures_util::TryStreamExt;
 use uuid::Uuid;
 
 use crate::ids::{PartitionId, QueueId, TenantId, TransactionHash};
-use crate::store::catalog::pauses::{Pause, pause_columns};
-use crate::store::catalog::positions::{position_of, unfinished};
-use crate::store::dead_letters::reasons::{self, ReasonKey, Search, reason_start};
-use crate::store::dead_letters::{letters_in, original_id};
+use crate::store::Store;
+use crate::store::catalog::pauses::Pause;
+use crate::store::dead_letters::reasons::{self, ReasonKey, Search};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::spellings::{name_pattern, text_pattern};
-use crate::store::inspect::waits::limited_cursor;
-use crate::store::statistics::group_stats::slowest_partitions;
-use crate::store::{Store, optional_name};
+use crate::store::statement::sql_file;
 
 /// Dead letters are grouped by their error message, of which only this many leading characters are compared.
 pub const REASON_CHARS: i32 = 500;
@@ -36,7 +33,8 @@ pub struct RankedQueue {
 }
 
 /// The sort order of the console's queue list.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum QueueOrder {
     #[default]
     Pending,
@@ -158,56 +156,6 @@ macro_rules! ranked_columns {
     };
 }
 
-macro_rules! ranked {
-    ($order:literal) => {
-        concat!(
-            "SELECT ",
-            ranked_columns!(),
-            " FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-             WHERE q.tenant = $1 AND ($2 = '' OR q.name ~ $2) ORDER BY ",
-            $order,
-            " LIMIT $3 OFFSET $4"
-        )
-    };
-}
-
-/// Selects dead letters of a tenant, of one queue, or of the partitions `$9`. Only one branch runs, and each has its own index.
-macro_rules! letters_like {
-    ($columns:expr, $more:literal) => {
-        concat!(
-            letters_like!(
-                $columns,
-                "queen.dead_letters",
-                "$9::bigint[] IS NULL AND $2::int IS NULL AND d.tenant = $1",
-                $more
-            ),
-            " UNION ALL ",
-            letters_like!(
-                $columns,
-                "queen.dead_letters",
-                "$9 IS NULL AND d.queue_id = $2 AND (d.tenant = $1) IS TRUE",
-                $more
-            ),
-            " UNION ALL ",
-            letters_like!($columns, letters_in!("$9"), "$9 IS NOT NULL AND d.tenant = $1", $more)
-        )
-    };
-    ($columns:expr, $table:expr, $scope:literal, $more:literal) => {
-        concat!(
-            "(SELECT ",
-            $columns,
-            " FROM ",
-            $table,
-            " d WHERE ",
-            $scope,
-            " AND ($3::text IS NULL OR d.group_name = $3) AND d.failed_at >= coalesce($4::timestamptz, '-infinity') \
-               AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL ",
-            $more,
-            ")"
-        )
-    };
-}
-
 impl Store {
     /// Reads one page of the tenant's queues whose names contain `text`.
     pub async fn ranked_queues(
@@ -217,19 +165,21 @@ impl Store {
         order: QueueOrder,
         (limit, offset): (i64, i64),
     ) -> StoreResult<Vec<RankedQueue>> {
-        let sql = match order {
-            QueueOrder::Pending => ranked!("pending DESC, q.name"),
-            QueueOrder::Name => ranked!("q.name"),
-            QueueOrder::Oldest => ranked!("s.oldest_pending_at NULLS LAST, q.name"),
-            QueueOrder::DeadLetters => ranked!("dead_letters DESC, q.name"),
-            QueueOrder::Partitions => ranked!("partitions DESC, q.name"),
-            QueueOrder::Size => ranked!("retained_bytes DESC, q.name"),
-        };
+        let sql = concat!(
+            "SELECT ",
+            ranked_columns!(),
+            " FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
+             WHERE q.tenant = $1 AND ($2 = '' OR q.name ~ $2) \
+             ORDER BY coalesce(CASE $5 WHEN 'pending' THEN s.pending WHEN 'dead_letters' THEN s.dead_letters \
+                 WHEN 'partitions' THEN s.partitions WHEN 'size' THEN s.retained_bytes END, 0) DESC, \
+               CASE $5 WHEN 'oldest' THEN s.oldest_pending_at END NULLS LAST, q.name LIMIT $3 OFFSET $4"
+        );
         sqlx::query_as(sql)
             .bind(tenant.0)
             .bind(name_pattern(text))
             .bind(limit)
             .bind(offset)
+            .bind(<&str>::from(order))
             .fetch_all(&self.pool)
             .timed("listing queues")
             .await
@@ -268,27 +218,14 @@ impl Store {
         from: DateTime<Utc>,
         to: DateTime<Utc>,
     ) -> StoreResult<Vec<QueueAtMinute>> {
-        sqlx::query_as(
-            "WITH wanted AS MATERIALIZED (SELECT q.id, q.name FROM unnest($1::text[]) AS n (name) \
-               CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.tenant = $4 AND q.name = n.name LIMIT 1) q) \
-             SELECT b.bucket, q.name AS queue, m.* \
-             FROM generate_series(date_trunc('minute', $2::timestamptz), $3::timestamptz, interval '1 minute') AS b (bucket) \
-             CROSS JOIN wanted q CROSS JOIN LATERAL ( \
-               SELECT sum(m.push_messages)::bigint AS push_messages, sum(m.pop_messages)::bigint AS pop_messages, \
-                 sum(m.pop_empty)::bigint AS pop_empty, sum(m.ack_success)::bigint AS ack_success, \
-                 sum(m.ack_failed)::bigint AS ack_failed, sum(m.lag_count)::bigint AS lag_count, \
-                 sum(m.lag_ms_sum)::bigint AS lag_ms_sum, max(m.lag_ms_max) AS lag_ms_max, \
-                 sum(m.parked_sum)::bigint AS parked_sum \
-               FROM queen.queue_minutes m WHERE m.bucket = b.bucket AND m.queue_id = q.id HAVING count(*) > 0) m \
-             ORDER BY b.bucket, q.name",
-        )
-        .bind(queues)
-        .bind(from)
-        .bind(to)
-        .bind(tenant.0)
-        .fetch_all(&self.pool)
-        .timed("reading minutes")
-        .await
+        sqlx::query_as(sql_file!("minutes_of_queues"))
+            .bind(queues)
+            .bind(from)
+            .bind(to)
+            .bind(tenant.0)
+            .fetch_all(&self.pool)
+            .timed("reading minutes")
+            .await
     }
 
     /// Returns the sorted names of a queue's consumer groups, even if the queue has no partitions.
@@ -310,50 +247,15 @@ impl Store {
         text: &str,
         limit: i64,
     ) -> StoreResult<Vec<GroupPosition>> {
-        sqlx::query_as(concat!(
-            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, x.retry_at, s.created_at AS oldest_at, l.is_full, ",
-            pause_columns!("x"),
-            ", greatest(k.batch_retry_count, x.failures, 0) AS retries, coalesce(x.message_leases, 0) AS message_leases, k.worker_id, k.lease_expires_at, \
-               CASE WHEN k.worker_id IS NULL THEN coalesce(x.leased_messages, 0) \
-                 ELSE greatest(least(k.batch_end - x.committed, x.lag), 0) END::bigint AS leased \
-             FROM (SELECT p.id, p.name, p.log_start, w.committed, w.group_id, p.last_offset - greatest(w.committed, c.net_position) AS lag, \
-                     CASE WHEN c.not_before > statement_timestamp() AND isfinite(c.not_before) THEN c.not_before END AS retry_at, \
-                     c.paused_until, c.leased_messages, c.message_leases, (SELECT max(d.failures) FROM ",
-            unfinished!(),
-            " d) AS failures, \
-                     CASE WHEN c.uncharged_attempts >= $5 AND p.last_offset > w.committed THEN c.uncharged_attempts ELSE 0 END \
-                       AS stuck_deliveries, greatest(count(*) OVER (), counted.partitions) AS matches \
-                   FROM (SELECT) one LEFT JOIN (SELECT s.group_id, s.ready + s.leased + s.waiting + s.limited + s.paused AS partitions \
-                       FROM queen.group_stats s WHERE $3 = '' AND s.cursors > 10000 \
-                         AND s.group_id = (SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2) OFFSET 0) counted ON true \
-                   CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND counted.group_id IS NULL UNION ALL ",
-            slowest_partitions!("counted.group_id"),
-            ") p LEFT JOIN LATERAL ",
-            position_of!("(SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2)"),
-            " c ON true \
-                   CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), p.log_start - 1) AS committed, c.group_id) w \
-                   WHERE CASE WHEN $3 = '' THEN p.last_offset > w.committed OR c.paused_until > statement_timestamp() \
-                     ELSE p.name ~ $3 END \
-                   ORDER BY c.paused_until = 'infinity' IS TRUE DESC, stuck_deliveries DESC, lag DESC, p.name LIMIT $4) x \
-             LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE x.lag > 0 AND s.partition_id = x.id \
-               AND s.base_offset <= x.committed + 1 ORDER BY s.base_offset DESC LIMIT 1) s ON true \
-             LEFT JOIN LATERAL (SELECT c.batch_retry_count, l.* FROM queen.log_consumers c \
-               LEFT JOIN LATERAL (SELECT c.worker_id, c.batch_end, c.lease_expires_at \
-                 WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) l ON true \
-               WHERE c.partition_id = x.id AND c.group_id = x.group_id LIMIT 1) k ON true \
-             CROSS JOIN LATERAL (SELECT k.is_full IS TRUE AS is_full FROM (SELECT x.id AS partition_id, x.group_id) c \
-               LEFT JOIN queen.queues q ON q.id = $1",
-            limited_cursor!("q", "x.lag > x.leased_messages"),
-            ") l ORDER BY x.paused_until = 'infinity' IS TRUE DESC, x.stuck_deliveries DESC, x.lag DESC, x.name"
-        ))
-        .bind(queue.0)
-        .bind(group)
-        .bind(name_pattern(text))
-        .bind(limit)
-        .bind(crate::store::cursors::claims::general::STUCK_DELIVERIES)
-        .fetch_all(&self.pool)
-        .timed("listing partitions")
-        .await
+        sqlx::query_as(sql_file!("positions_of_group"))
+            .bind(queue.0)
+            .bind(group)
+            .bind(name_pattern(text))
+            .bind(limit)
+            .bind(crate::store::cursors::claims::general::STUCK_DELIVERIES)
+            .fetch_all(&self.pool)
+            .timed("listing partitions")
+            .await
     }
 
     /// Finds the partitions that contain a message whose transaction id has this hash. Reads at most `rows_max` rows of
@@ -366,18 +268,16 @@ impl Store {
         since: DateTime<Utc>,
         rows_max: i64,
     ) -> StoreResult<(Vec<PartitionId>, bool)> {
-        let (ids, rows): (Vec<i64>, i64) = sqlx::query_as(concat!(
+        let (ids, rows): (Vec<i64>, i64) = sqlx::query_as(
             "SELECT coalesce(array_agg(DISTINCT t.partition_id) FILTER (WHERE position($3 IN t.hashes) > 0), '{}'), count(*) \
              FROM (SELECT t.partition_id, t.hashes \
                    FROM (SELECT p.id FROM queen.queues q JOIN queen.log_partitions p ON p.queue_id = q.id \
-                         WHERE q.tenant = $1 AND ",
-            optional_name!("q.name", "$2"),
-            " AND p.last_write_at >= $4 \
+                         WHERE q.tenant = $1 AND queen.matches_name(q.name, $2) AND p.last_write_at >= $4 \
                          ORDER BY p.last_write_at DESC LIMIT $5) p \
                    CROSS JOIN LATERAL (SELECT t.partition_id, t.hashes, t.created_at FROM queen.log_txns t \
                      WHERE t.partition_id = p.id ORDER BY t.base_offset DESC LIMIT $5) t \
                    WHERE t.created_at >= $4 LIMIT $5) t",
-        ))
+        )
         .bind(tenant.0)
         .bind(queue)
         .bind(hash.to_bytes().to_vec())
@@ -405,19 +305,14 @@ impl Store {
             let found = search.matching(row.reason, chars);
             std::future::ready(found.map(|found| found.map(|reason| LetterReason { reason, sealed_start, ..row })))
         };
-        sqlx::query_as(concat!(
-            "SELECT d.queue_name, d.group_name, d.reason, date_trunc('hour', d.failed_at, 'UTC') AS hour, \
-               count(*) AS letters, max(d.failed_at) AS latest FROM (",
-            letters_like!(
-                concat!(
-                    "d.queue_name, d.group_name, ",
-                    reason_start!("d.reason", "$5", "$7"),
-                    " AS reason, d.reason AS full_reason, d.failed_at"
-                ),
-                "AND d.failed_at < coalesce($8::timestamptz, 'infinity') ORDER BY d.failed_at DESC, d.id DESC LIMIT $6"
-            ),
-            ") d WHERE $7::text IS NULL OR d.full_reason ~ $7 GROUP BY 1, 2, 3, 4 ORDER BY 6 DESC"
-        ))
+        sqlx::query_as(
+            "SELECT queue_name, group_name, queen.reason_start(reason, $5, $7) AS reason, date_trunc('hour', failed_at, 'UTC') AS hour, \
+               count(*) AS letters, max(failed_at) AS latest \
+             FROM (SELECT queue_name, group_name, reason, failed_at FROM queen.newest_letters($1, $2, $9) d \
+               WHERE ($3::text IS NULL OR d.group_name = $3) AND d.failed_at >= coalesce($4::timestamptz, '-infinity') \
+               AND d.failed_at < coalesce($8::timestamptz, 'infinity') AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL LIMIT $6) d \
+             WHERE $7::text IS NULL OR d.reason ~ $7 GROUP BY 1, 2, 3, 4 ORDER BY 6 DESC",
+        )
         .bind(filter.tenant.0)
         .bind(filter.queue.map(|queue| queue.0))
         .bind(&filter.group)
@@ -441,16 +336,14 @@ impl Store {
         reasons: &[String],
         (limit, offset): (i64, i64),
     ) -> StoreResult<Vec<LetterLine>> {
-        sqlx::query_as(letters_like!(
-            concat!(
-                "d.id, d.partition_id, d.log_offset, d.queue_name, d.partition_name, d.group_name, d.transaction_id, ",
-                reason_start!("d.reason", "$5"),
-                " AS reason, d.retry_count, d.failed_at, ",
-                original_id!()
-            ),
-            "AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) AND d.failed_at < coalesce($10::timestamptz, 'infinity') \
-             ORDER BY d.failed_at DESC, d.id DESC LIMIT $7 OFFSET $11"
-        ))
+        sqlx::query_as(
+            "SELECT id, partition_id, log_offset, queue_name, partition_name, group_name, transaction_id, retry_count, failed_at, \
+               queen.reason_start(reason, $5) AS reason, queen.original_id(headers) AS original_id \
+             FROM queen.newest_letters($1, $2, $9) d \
+             WHERE ($3::text IS NULL OR d.group_name = $3) AND d.failed_at >= coalesce($4::timestamptz, '-infinity') \
+               AND d.failed_at < coalesce($10::timestamptz, 'infinity') AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
+               AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) LIMIT $7 OFFSET $11",
+        )
         .bind(filter.tenant.0)
         .bind(filter.queue.map(|queue| queue.0))
         .bind(&filter.group)

@@ -4,8 +4,8 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::{Offset, PartitionId};
 use crate::store::Store;
-use crate::store::catalog::positions::{positions, unfinished};
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// At most this many ranges are read for one cursor, the newest first. It exceeds the size of a page of messages.
 const RANGES_MAX: usize = 2_000;
@@ -67,29 +67,6 @@ struct CursorRow {
     expiries: Vec<Option<DateTime<Utc>>>,
 }
 
-const CURSORS: &str = concat!(
-    "SELECT c.partition_id, g.name, c.committed, greatest(c.committed, c.handed_out, l.batch_end) AS delivered, l.lease_expires_at, r.* \
-     FROM unnest($1::bigint[]) AS u (id) JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id]) CROSS JOIN LATERAL ",
-    positions!("false"),
-    " c CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.id = c.group_id LIMIT 1) g \
-     LEFT JOIN LATERAL (SELECT c.batch_end, c.lease_expires_at \
-       WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() OFFSET 0) l ON true \
-     CROSS JOIN LATERAL ( \
-       SELECT coalesce(array_agg(first ORDER BY first), '{}') AS firsts, coalesce(array_agg(last ORDER BY first), '{}') AS lasts, \
-         coalesce(array_agg(leased_until ORDER BY first), '{}') AS expiries \
-       FROM (SELECT min(log_offset) AS first, max(log_offset) AS last, leased_until \
-             FROM (SELECT *, log_offset - row_number() OVER (PARTITION BY leased_until ORDER BY log_offset) AS run \
-                   FROM (SELECT * FROM ",
-    unfinished!(),
-    " d WHERE $2::bigint[] IS NULL UNION ALL \
-                     SELECT d.* FROM (SELECT DISTINCT unnest($2) WHERE c.handed_out IS NOT NULL) asked (at), LATERAL (SELECT * FROM ",
-    unfinished!(),
-    " d WHERE log_offset = asked.at OFFSET 0) d) d) d GROUP BY leased_until, run \
-             UNION ALL SELECT c.committed + 1, l.batch_end, l.lease_expires_at WHERE l.batch_end > c.committed \
-             ORDER BY first DESC LIMIT $3) r) r \
-     ORDER BY c.partition_id, g.name"
-);
-
 impl Store {
     /// The positions of all groups in these partitions. If `offsets` is given, they are valid only for those messages.
     pub async fn partition_cursors(
@@ -99,7 +76,7 @@ impl Store {
     ) -> StoreResult<Vec<PartitionCursor>> {
         let ids: Vec<i64> = partitions.iter().map(|id| id.0).collect();
         let offsets: Option<Vec<i64>> = offsets.map(|offsets| offsets.iter().map(|offset| offset.0).collect());
-        let rows: Vec<CursorRow> = sqlx::query_as(CURSORS)
+        let rows: Vec<CursorRow> = sqlx::query_as(sql_file!("partition_cursors"))
             .bind(ids)
             .bind(offsets)
             .bind(RANGES_MAX as i64)

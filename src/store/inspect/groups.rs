@@ -9,12 +9,11 @@ use uuid::Uuid;
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::inspect::waits::label_pops;
-use crate::store::problems::checks::{Expiry, expiry_columns};
-use crate::store::retention::windows::completed_seconds;
+use crate::store::problems::checks::Expiry;
+use crate::store::statement::sql_file;
 use crate::store::statistics::census::Census;
 use crate::store::statistics::consumers::ConsumerCounts;
-use crate::store::statistics::group_stats::{PartitionStates, group_states, valid_at};
+use crate::store::statistics::group_stats::PartitionStates;
 
 /// The group of the console's test page, which retention ignores. Its SQL repeats this name.
 pub const TEST_GROUP: &str = "__console_test__";
@@ -141,64 +140,12 @@ pub struct PausedBacklog {
     pub seconds: i64,
 }
 
-/// SQL for the whole seconds from `$time` to that of the totals `s`, or 0.
-macro_rules! seconds_since {
-    ($time:literal) => {
-        concat!("greatest(floor(date_part('epoch', s.at - ", $time, ")), 0)::bigint")
-    };
-}
-
-const TOTALS: &str = concat!(
-    "SELECT s.group_id, g.name AS group_name, q.name AS queue_name, g.queue_id, q.tenant, s.at, \
-       greatest(floor(date_part('epoch', statement_timestamp() - s.at)), 0)::bigint AS age_seconds, states.*, s.cursors, s.lagging, s.stuck, \
-       s.retrying, s.delivered_at, s.running, CASE WHEN q.ordered THEN 0 ELSE s.slow_batch END AS slow_batch, s.holders, s.leases, \
-       s.leased_backlog, s.full_partitions, s.paused AS paused_partitions, s.paused_lag, s.waiting_jobs, s.lag, s.has_consumed, \
-       q.profile IS NOT NULL AS is_sqs, q.profile IS NOT NULL AND q.max_concurrency > 0 AND s.is_put_off AS is_put_off, \
-       q.paused_at IS NOT NULL AS is_paused, g.name = ANY (q.paused_groups) AS is_group_paused, q.ordered AS is_ordered, \
-       q.max_concurrency, q.max_messages_per_second, \
-       q.max_concurrency_per_partition > 0 OR q.max_rate_per_partition > 0 AS limits_partitions, \
-       greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, g.mode, g.subscribed_at, g.registered_at, g.conflation, \
-       (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances \
-        WHERE group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) IS TRUE AS has_used_limit, \
-       s.waiting_at IS NOT NULL AND EXISTS ",
-    label_pops!("q"),
-    " AS pops_by_label, ",
-    expiry_columns!(),
-    ", ",
-    completed_seconds!(),
-    " AS completed_seconds, ",
-    seconds_since!("s.oldest_at"),
-    " AS lag_seconds, ",
-    seconds_since!("s.waiting_at"),
-    " AS waiting_seconds, ",
-    seconds_since!("s.deliverable_at"),
-    " AS deliverable_seconds, ",
-    seconds_since!("s.waiting_job_at"),
-    " AS waiting_job_seconds, ",
-    seconds_since!("s.released_at"),
-    " AS released_seconds, s.oldest_job || jsonb_build_object('seconds', ",
-    seconds_since!("(s.oldest_job ->> 'began_at')::timestamptz"),
-    ") AS oldest_job, s.oldest_paused || jsonb_build_object('seconds', ",
-    seconds_since!("(s.oldest_paused ->> 'began_at')::timestamptz"),
-    ") AS oldest_paused FROM ( \
-       SELECT s.* FROM unnest($1::int[]) AS u (id), \
-         LATERAL (SELECT id FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.id]) ORDER BY g.queue_id, g.name OFFSET 0) g, \
-         LATERAL (SELECT *, ",
-    valid_at!("u.id"),
-    " AS at FROM queen.group_stats s WHERE group_id = g.id OFFSET 0) s \
-       UNION ALL SELECT s.*, s.counted_at FROM unnest($2::text[]) AS u (groups), \
-         jsonb_populate_recordset(NULL::queen.group_stats, u.groups::jsonb) s) s \
-     CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = s.group_id OFFSET 0) g \
-     CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q",
-    group_states!(),
-    "WHERE s.cursors > 0 ORDER BY g.name, q.name"
-);
-
 impl Store {
     /// Returns the totals of the groups that have a position, sorted by group and queue name: the stored ones of the queues
     /// `stored`, and those in the censuses `fresh`.
     pub async fn group_totals(&self, stored: &[QueueId], fresh: &[Census]) -> StoreResult<Vec<GroupTotals>> {
-        let query = sqlx::query_as(TOTALS).bind(stored.iter().map(|queue| queue.0).collect::<Vec<_>>());
+        let query =
+            sqlx::query_as(sql_file!("group_totals")).bind(stored.iter().map(|queue| queue.0).collect::<Vec<_>>());
         let query = query.bind(fresh.iter().map(|census| census.backlog.groups.as_str()).collect::<Vec<_>>());
         self.complete_totals(query.fetch_all(&self.pool).timed("listing groups").await?).await
     }

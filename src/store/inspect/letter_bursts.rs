@@ -4,7 +4,6 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::TenantId;
 use crate::store::Store;
-use crate::store::dead_letters::reasons::reason_start;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::console::REASON_CHARS;
 
@@ -27,17 +26,15 @@ impl Store {
         now: DateTime<Utc>,
         sample: i64,
     ) -> StoreResult<Vec<LetterBurst>> {
-        sqlx::query_as(concat!(
+        sqlx::query_as(
             "SELECT d.queue_name, d.group_name, d.reason, \
                greatest(floor(extract(epoch FROM $2 - d.failed_at) / 3600), 0)::bigint AS hours_ago, \
                count(*) AS letters, max(d.failed_at) AS latest \
-             FROM (SELECT d.queue_name, d.group_name, ",
-            reason_start!("d.reason", "$3"),
-            " AS reason, d.failed_at FROM queen.dead_letters d \
+             FROM (SELECT d.queue_name, d.group_name, queen.reason_start(d.reason, $3) AS reason, d.failed_at FROM queen.dead_letters d \
                WHERE d.tenant = $1 AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
                ORDER BY d.failed_at DESC, d.id DESC LIMIT $4) d \
              GROUP BY 1, 2, 3, 4 ORDER BY latest DESC",
-        ))
+        )
         .bind(tenant.0)
         .bind(now)
         .bind(REASON_CHARS)

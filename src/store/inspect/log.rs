@@ -3,10 +3,9 @@
 use chrono::{DateTime, Utc};
 
 use crate::ids::{NAME_BYTES_MAX, Offset, PartitionId, QueueId, TenantId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::messages::ListedPartition;
-use crate::store::statistics::backlog::partition_backlog;
-use crate::store::{Store, newest};
 
 /// The offset range of a partition. Both offsets are 0 if the partition does not exist.
 #[derive(Clone, Copy, Debug)]
@@ -64,14 +63,12 @@ impl Store {
     /// at the offset where it would start.
     pub async fn log_ends(&self, tenant: TenantId, names: &[(&str, &str)]) -> StoreResult<Vec<LogEnds>> {
         let (queues, partitions): (Vec<&str>, Vec<&str>) = names.iter().copied().unzip();
-        let rows: Vec<(Option<i32>, Option<i64>, i64, i64)> = sqlx::query_as(concat!(
+        let rows: Vec<(Option<i32>, Option<i64>, i64, i64)> = sqlx::query_as(
             "SELECT q.id, p.id, coalesce(p.log_start, q.initial_offset, 0), coalesce(p.last_offset + 1, q.initial_offset, 0) \
              FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS u (queue, name, nth) \
              LEFT JOIN LATERAL (SELECT id, initial_offset FROM queen.queues q WHERE q.tenant = $1 AND q.name = u.queue LIMIT 1) q ON true \
-             LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id AND",
-            newest!("name", "u.name"),
-            ") p ON true ORDER BY u.nth",
-        ))
+             LEFT JOIN queen.partition_by_name(q.id, u.name) p ON true ORDER BY u.nth",
+        )
         .bind(tenant.0)
         .bind(queues)
         .bind(partitions)
@@ -149,17 +146,17 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<BackloggedPartition>> {
         let queues = range_of(queue);
-        let query = sqlx::query_as(concat!(
+        let query = sqlx::query_as(
             "SELECT x.*, (SELECT greatest(floor(extract(epoch FROM statement_timestamp() - s.created_at)), 0)::bigint \
                  FROM queen.log_segments s WHERE x.pending > 0 AND s.partition_id = x.id AND s.base_offset <= x.done + 1 \
                  ORDER BY s.base_offset DESC LIMIT 1) AS lag_seconds \
-             FROM (SELECT p.id, q.name AS queue, p.name, w.pending, w.done, least(c.leased, w.pending)::bigint AS processing \
+             FROM (SELECT p.id, q.name AS queue, p.name, w.pending, w.done, w.processing \
                FROM (SELECT q.id, q.name FROM queen.queues q WHERE q.tenant = $1 AND q.name BETWEEN $2 AND $3 \
                  ORDER BY (SELECT s.pending FROM queen.stats s WHERE s.queue_id = q.id) DESC NULLS LAST LIMIT $4) q \
-               CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id OFFSET 0) p ",
-            partition_backlog!(""),
-            "ORDER BY w.pending DESC, q.name, p.name LIMIT $4) x ORDER BY x.pending DESC, x.queue, x.name"
-        ));
+               CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id OFFSET 0) p \
+               CROSS JOIN queen.partition_backlog(p.queue_id, NULL, p.id, p.log_start, p.last_offset, p.last_write_at) w \
+               ORDER BY w.pending DESC, q.name, p.name LIMIT $4) x ORDER BY x.pending DESC, x.queue, x.name",
+        );
         self.read_with_long_timeout(
             query.bind(tenant.0).bind(queues.0).bind(queues.1).bind(limit),
             "listing partitions",

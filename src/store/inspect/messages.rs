@@ -5,10 +5,11 @@ use chrono::{DateTime, Utc};
 use sqlx::{FromRow, Row};
 
 use crate::ids::{Offset, PartitionId, TenantId, TransactionHash};
-use crate::store::dead_letters::reasons::{self, ReasonKey, reason_start};
+use crate::store::Store;
+use crate::store::dead_letters::reasons::{self, ReasonKey};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::Span;
-use crate::store::{Store, optional_name};
+use crate::store::statement::sql_file;
 
 /// A partition, with the attributes of its queue that a message listing shows.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -141,12 +142,10 @@ impl Store {
         partition: PartitionId,
         offset: Offset,
     ) -> StoreResult<Vec<GroupFailure>> {
-        let mut failures: Vec<GroupFailure> = sqlx::query_as(concat!(
-            "SELECT DISTINCT ON (group_name) id, tenant, group_name, ",
-            reason_start!("reason", "300"),
-            " AS reason, retry_count FROM queen.dead_letters \
-             WHERE partition_id = $1 AND log_offset = $2 ORDER BY group_name, failed_at DESC, id DESC",
-        ))
+        let mut failures: Vec<GroupFailure> = sqlx::query_as(
+            "SELECT DISTINCT ON (group_name) id, tenant, group_name, queen.reason_start(reason, 300) AS reason, retry_count \
+             FROM queen.dead_letters WHERE partition_id = $1 AND log_offset = $2 ORDER BY group_name, failed_at DESC, id DESC",
+        )
         .bind(partition.0)
         .bind(offset.0)
         .fetch_all(&self.pool)
@@ -203,41 +202,20 @@ impl Store {
         filter: &PartitionFilter,
     ) -> StoreResult<(Vec<ListedPartition>, bool)> {
         let recent: Vec<i64> = filter.recent.iter().map(|id| id.0).collect();
-        let rows = sqlx::query(concat!(
-            "WITH wanted AS MATERIALIZED ( \
-               SELECT q.id FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-               WHERE q.tenant = $10 AND ",
-            optional_name!("q.name", "$1"),
-            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
-               ORDER BY s.last_write_at DESC NULLS LAST, q.id DESC LIMIT $7), \
-             named AS MATERIALIZED ( \
-               SELECT p.id FROM wanted w CROSS JOIN LATERAL ( \
-                 SELECT id FROM queen.log_partitions p WHERE p.queue_id = w.id AND ",
-            optional_name!("p.name", "$4"),
-            " AND p.last_write_at >= $6 ORDER BY p.name LIMIT $9) p LIMIT $9), \
-             bounds AS (SELECT (SELECT count(*) FROM wanted) >= $7 OR (SELECT count(*) FROM named) >= $9 AS reached) \
-             SELECT p.id, p.name, q.name AS queue_name, q.namespace, q.task, q.priority, p.last_write_at, b.reached \
-             FROM bounds b CROSS JOIN (SELECT id FROM named UNION SELECT unnest($5::bigint[])) c \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = c.id LIMIT 1) p \
-             CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.id = p.queue_id LIMIT 1) q \
-             WHERE q.tenant = $10 AND p.last_offset >= 0 AND p.last_write_at >= $6 \
-               AND ($1::text IS NULL OR q.name = $1) AND ($2::text IS NULL OR q.namespace = $2) \
-               AND ($3::text IS NULL OR q.task = $3) AND ($4::text IS NULL OR p.name = $4) \
-             ORDER BY p.last_write_at DESC, p.id DESC LIMIT $8"
-        ))
-        .bind(&filter.queue)
-        .bind(&filter.namespace)
-        .bind(&filter.task)
-        .bind(&filter.partition)
-        .bind(recent)
-        .bind(filter.from)
-        .bind(filter.queues_max)
-        .bind(filter.results_max)
-        .bind(filter.candidates_max)
-        .bind(filter.tenant.0)
-        .fetch_all(&self.pool)
-        .timed("finding recent partitions")
-        .await?;
+        let rows = sqlx::query(sql_file!("recently_written"))
+            .bind(&filter.queue)
+            .bind(&filter.namespace)
+            .bind(&filter.task)
+            .bind(&filter.partition)
+            .bind(recent)
+            .bind(filter.from)
+            .bind(filter.queues_max)
+            .bind(filter.results_max)
+            .bind(filter.candidates_max)
+            .bind(filter.tenant.0)
+            .fetch_all(&self.pool)
+            .timed("finding recent partitions")
+            .await?;
         let read = || {
             let is_cut = rows.first().map(|row| row.try_get("reached")).transpose()?.unwrap_or(false);
             Ok((rows.iter().map(ListedPartition::from_row).collect::<Result<_, _>>()?, is_cut))

@@ -4,13 +4,10 @@
 use chrono::{DateTime, Utc};
 
 use crate::ids::{PartitionId, QueueId, TenantId};
-use crate::store::catalog::columns::{consumed, partition_created_at};
-use crate::store::catalog::positions::{position_of, positions};
+use crate::store::Store;
 use crate::store::catalog::queues::QueueFilter;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::page_of_partitions;
-use crate::store::statistics::backlog::partition_backlog;
-use crate::store::{Store, optional_name};
+use crate::store::statement::sql_file;
 
 /// A queue with its periodically computed statistics. The counts are zero until they have first been computed.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -148,27 +145,13 @@ pub struct PartitionDepth {
     pub ready: i64,
 }
 
-macro_rules! depths {
-    ($positions:expr) => {
-        concat!(
-            "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing, sum(ready)::bigint AS ready FROM ( \
-               SELECT p.name, w.pending, least(c.leased, w.pending) AS processing, \
-                 greatest(least(w.pending, p.last_offset - c.worst_due) - c.leased, 0) AS ready FROM ",
-            page_of_partitions!(),
-            partition_backlog!(
-                ", min(greatest(c.committed, c.net_position) + CASE WHEN c.handed_out IS NOT NULL AND c.not_before IS NOT NULL THEN ( \
-                   SELECT count(*) FROM queen.deliveries WHERE queen.index_key(group_id) = c.group_id \
-                     AND queen.index_key(partition_id) = c.partition_id \
-                     AND queen.index_key(due_at) > statement_timestamp() AND lease_id IS NULL AND log_offset + 0 >= p.log_start) ELSE 0 END) AS worst_due",
-                $positions
-            ),
-            "UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0, count(*) AS ready FROM queen.staged_messages \
-                 WHERE tenant = q.tenant AND queue = q.name AND partition >= coalesce($2, '') AND partition IS DISTINCT FROM $2 \
-                 GROUP BY partition ORDER BY staged_messages.partition LIMIT $3) s WHERE q.id = $1) d \
-             GROUP BY name ORDER BY name LIMIT $3",
-        )
-    };
-}
+const DEPTHS: &str = "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing, sum(ready)::bigint AS ready FROM ( \
+       SELECT p.name, w.pending, w.processing, w.ready FROM queen.ascending_page($1, $2, $3) p, \
+         queen.partition_backlog(CASE WHEN $5 THEN p.queue_id END, $4, p.id, p.log_start, p.last_offset, p.last_write_at) w \
+       UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0, count(*) AS ready FROM queen.staged_messages \
+         WHERE tenant = q.tenant AND queue = q.name AND partition >= coalesce($2, '') AND partition IS DISTINCT FROM $2 \
+         GROUP BY partition ORDER BY staged_messages.partition LIMIT $3) s WHERE q.id = $1) d \
+     GROUP BY name ORDER BY name LIMIT $3";
 
 impl Store {
     /// Lists one page of queues in name order, with their precomputed statistics.
@@ -178,29 +161,16 @@ impl Store {
         limit: i64,
         offset: i64,
     ) -> StoreResult<Vec<QueueSummary>> {
-        sqlx::query_as(concat!(
-            "SELECT q.id, q.name, q.namespace, q.task, q.created_at, coalesce(s.partitions, 0) AS partitions, \
-               greatest(floor(extract(epoch FROM statement_timestamp() - s.oldest_pending_at)), 0)::bigint AS lag_seconds, \
-               coalesce(s.appended - s.evicted, 0) AS total, coalesce(s.pending, 0) AS pending, \
-               coalesce(s.processing, 0) AS processing, coalesce(s.consumed, 0) AS consumed, \
-               coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.segments, 0) AS segments, \
-               coalesce(s.segment_messages, 0) AS segment_messages, coalesce(s.retained_bytes, 0) AS retained_bytes \
-             FROM (SELECT id, name, namespace, task, created_at FROM queen.queues \
-                   WHERE tenant = $6 AND ",
-            optional_name!("name", "$1"),
-            " AND ($2::text IS NULL OR namespace = $2) AND ($3::text IS NULL OR task = $3) \
-                   ORDER BY name LIMIT $4 OFFSET $5) q \
-             LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true ORDER BY q.name"
-        ))
-        .bind(&filter.queue)
-        .bind(&filter.namespace)
-        .bind(&filter.task)
-        .bind(limit)
-        .bind(offset)
-        .bind(filter.tenant.0)
-        .fetch_all(&self.pool)
-        .timed("listing queues")
-        .await
+        sqlx::query_as(sql_file!("queue_summaries"))
+            .bind(&filter.queue)
+            .bind(&filter.namespace)
+            .bind(&filter.task)
+            .bind(limit)
+            .bind(offset)
+            .bind(filter.tenant.0)
+            .fetch_all(&self.pool)
+            .timed("listing queues")
+            .await
     }
 
     /// Returns the tenant's message counts grouped by the queue option that `label` selects (`namespace` or `task`),
@@ -222,34 +192,14 @@ impl Store {
 
     /// Sums the precomputed statistics of the selected queues. The cost grows with the number of queues.
     pub async fn overview(&self, filter: &QueueFilter) -> StoreResult<Overview> {
-        sqlx::query_as(concat!(
-            "SELECT count(*) AS queues, coalesce(sum(s.partitions), 0)::bigint AS partitions, \
-               count(DISTINCT q.namespace) AS namespaces, count(DISTINCT q.task) AS tasks, \
-               coalesce(sum(s.appended - s.evicted), 0)::bigint AS total, \
-               coalesce(sum(s.pending), 0)::bigint AS pending, coalesce(sum(s.processing), 0)::bigint AS processing, \
-               coalesce(sum(greatest(s.appended - s.evicted - s.pending - s.dead_letters, 0)), 0)::bigint AS completed, \
-               coalesce(sum(s.dead_letters), 0)::bigint AS dead_letters, coalesce(sum(s.leases), 0)::bigint AS leases, \
-               coalesce(sum(s.leased_partitions), 0)::bigint AS leased_partitions, \
-               count(*) FILTER (WHERE s.dead_letters > 0) AS dead_letter_queues, \
-               ARRAY[avg(l.age), percentile_cont(0.5) WITHIN GROUP (ORDER BY l.age), min(l.age), max(l.age)] AS time_lag, \
-               ARRAY[avg(s.pending) FILTER (WHERE s.pending > 0), \
-                 percentile_cont(0.5) WITHIN GROUP (ORDER BY s.pending) FILTER (WHERE s.pending > 0), \
-                 min(s.pending) FILTER (WHERE s.pending > 0), max(s.pending)]::float8[] AS offset_lag, \
-               coalesce(floor(extract(epoch FROM statement_timestamp() - max(s.computed_at))), -1)::bigint AS stats_age \
-             FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-             LEFT JOIN LATERAL (SELECT greatest(extract(epoch FROM statement_timestamp() - s.oldest_pending_at), 0)::float8 \
-               AS age WHERE s.oldest_pending_at IS NOT NULL) l ON true \
-             WHERE q.tenant = $4 AND ",
-            optional_name!("q.name", "$1"),
-            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3)"
-        ))
-        .bind(&filter.queue)
-        .bind(&filter.namespace)
-        .bind(&filter.task)
-        .bind(filter.tenant.0)
-        .fetch_one(&self.pool)
-        .timed("overview")
-        .await
+        sqlx::query_as(sql_file!("overview"))
+            .bind(&filter.queue)
+            .bind(&filter.namespace)
+            .bind(&filter.task)
+            .bind(filter.tenant.0)
+            .fetch_one(&self.pool)
+            .timed("overview")
+            .await
     }
 
     /// Reads the current counts of one page of a queue's partitions, in name order.
@@ -259,25 +209,17 @@ impl Store {
         after: Option<&str>,
         limit: i64,
     ) -> StoreResult<Vec<PartitionDetail>> {
-        sqlx::query_as(concat!(
-            "SELECT p.id, p.name, ", partition_created_at!(), " AS created_at, p.last_offset - p.log_start + 1 AS total, w.pending, \
-               least(c.leased, w.pending)::bigint AS processing, c.consumed, c.last_lease_at, \
+        sqlx::query_as(
+            "SELECT p.id, p.name, queen.partition_created_at(p) AS created_at, p.last_offset - p.log_start + 1 AS total, \
+               w.pending, w.processing, w.consumed, w.last_lease_at, \
                (SELECT count(*) FROM queen.dead_letters d WHERE d.partition_id = p.id) AS dead_letters, \
                (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start \
                 ORDER BY s.base_offset LIMIT 1) AS oldest_at, \
                (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start \
                 ORDER BY s.base_offset DESC LIMIT 1) AS newest_at \
-             FROM ",
-            page_of_partitions!(),
-            partition_backlog!(
-                concat!(
-                    ", max(c.lease_acquired_at) AS last_lease_at, coalesce(sum(",
-                    consumed!(),
-                    "), 0)::bigint AS consumed"
-                )
-            ),
-            "ORDER BY p.name",
-        ))
+             FROM (SELECT * FROM queen.ascending_page($1, $2, $3)) p, \
+               queen.partition_backlog(p.queue_id, NULL, p.id, p.log_start, p.last_offset, p.last_write_at) w ORDER BY p.name",
+        )
         .bind(queue.0)
         .bind(after)
         .bind(limit)
@@ -311,12 +253,12 @@ impl Store {
         after: Option<&str>,
         limit: i64,
     ) -> StoreResult<Vec<PartitionDepth>> {
-        let sql = if group.is_some() { depths!(position_of!("$4")) } else { depths!(positions!()) };
-        sqlx::query_as(sql)
+        sqlx::query_as(DEPTHS)
             .bind(queue.0)
             .bind(after)
             .bind(limit)
             .bind(group.flatten())
+            .bind(group.is_none())
             .fetch_all(&self.pool)
             .timed("depth")
             .await

@@ -6,7 +6,6 @@ use chrono::{DateTime, Utc};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::timers::pending::pending_timers;
 
 /// Counting the keys of a namespace, or the timers of a queue, stops at this many rows.
 const COUNTED_MAX: i64 = 10_000;
@@ -45,22 +44,22 @@ pub struct FeaturesInUse {
     pub streams: bool,
 }
 
-/// `$rows` selects the rows of `n.name`, which is a value of the column `$name` in one of the tables. The recursion
-/// yields the names in order, and runs only until the limit is reached.
-macro_rules! tallies {
-    ([$($table:literal),+], $name:literal, $rows:expr, $figures:literal) => {
-        concat!(
-            "WITH RECURSIVE names (name) AS (SELECT least(",
-            $("(SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " >= $2), ",)+
-            "NULL) UNION ALL SELECT least(",
-            $("(SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " > n.name), ",)+
-            "NULL) FROM names n WHERE n.name IS NOT NULL) \
-             SELECT n.name, now() AS read_at, c.* FROM names n CROSS JOIN LATERAL (SELECT count(*) AS rows, count(*) = $4 AS is_cut, ", $figures,
-            " FROM (SELECT * FROM ", $rows, " LIMIT $4) r) c \
-             WHERE n.name IS NOT NULL AND c.rows > 0 LIMIT $3"
-        )
-    };
-}
+// In both statements, the recursion yields the names in order, and runs only until the limit is reached.
+const KEY_TALLIES: &str = "WITH RECURSIVE names (name) AS (SELECT (SELECT min(ns) FROM queen.kv WHERE tenant = $1 AND ns >= $2) \
+       UNION ALL SELECT (SELECT min(ns) FROM queen.kv WHERE tenant = $1 AND ns > n.name) FROM names n WHERE n.name IS NOT NULL) \
+     SELECT n.name, now() AS read_at, c.* FROM names n CROSS JOIN LATERAL (SELECT count(*) AS rows, count(*) = $4 AS is_cut, \
+         sum(octet_length(value)) AS bytes, max(updated_at) AS at, 0::bigint AS failing \
+       FROM (SELECT * FROM queen.kv WHERE tenant = $1 AND ns = n.name LIMIT $4) r) c \
+     WHERE n.name IS NOT NULL AND c.rows > 0 LIMIT $3";
+const TIMER_TALLIES: &str = "WITH RECURSIVE names (name) AS ( \
+       SELECT least((SELECT min(queue) FROM queen.timers WHERE tenant = $1 AND queue >= $2), \
+         (SELECT min(queue) FROM queen.staged_timers WHERE tenant = $1 AND queue >= $2)) \
+       UNION ALL SELECT least((SELECT min(queue) FROM queen.timers WHERE tenant = $1 AND queue > n.name), \
+         (SELECT min(queue) FROM queen.staged_timers WHERE tenant = $1 AND queue > n.name)) FROM names n WHERE n.name IS NOT NULL) \
+     SELECT n.name, now() AS read_at, c.* FROM names n CROSS JOIN LATERAL (SELECT count(*) AS rows, count(*) = $4 AS is_cut, \
+         sum(payload_bytes + coalesce(octet_length(headers), 0)) AS bytes, min(deliver_at) AS at, count(last_error) AS failing \
+       FROM (SELECT * FROM queen.pending_timers($1, n.name) LIMIT $4) r) c \
+     WHERE n.name IS NOT NULL AND c.rows > 0 LIMIT $3";
 
 impl Store {
     pub async fn features_in_use(&self, tenant: TenantId) -> StoreResult<FeaturesInUse> {
@@ -73,18 +72,8 @@ impl Store {
     /// sorted bytewise by name and starting at `from`.
     pub async fn tallies(&self, of: Tallied, tenant: TenantId, from: &str, limit: i64) -> StoreResult<Vec<Tally>> {
         let statement = match of {
-            Tallied::Keys => tallies!(
-                ["queen.kv"],
-                "ns",
-                "queen.kv WHERE tenant = $1 AND ns = n.name",
-                "sum(octet_length(value)) AS bytes, max(updated_at) AS at, 0::bigint AS failing"
-            ),
-            Tallied::Timers => tallies!(
-                ["queen.timers", "queen.staged_timers"],
-                "queue",
-                concat!(pending_timers!("queen.timers", "tenant = $1 AND queue = n.name", ""), "t"),
-                "sum(payload_bytes + coalesce(octet_length(headers), 0)) AS bytes, min(deliver_at) AS at, count(last_error) AS failing"
-            ),
+            Tallied::Keys => KEY_TALLIES,
+            Tallied::Timers => TIMER_TALLIES,
         };
         sqlx::query_as(statement)
             .bind(tenant.0)

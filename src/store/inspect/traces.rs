@@ -6,6 +6,7 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// An event that an application reports about a message, to be stored in `queen.traces`.
 #[derive(Clone, Debug)]
@@ -79,36 +80,20 @@ impl Store {
     /// Stores a trace event, and updates the counters for each of its names so that listings need not count rows.
     /// `trace.names` must be sorted and free of duplicates.
     pub async fn record_trace(&self, id: Uuid, worker: &str, trace: &TraceEvent) -> StoreResult<()> {
-        sqlx::query(
-            "WITH trace AS ( \
-               INSERT INTO queen.traces (id, partition, partition_id, transaction_id, group_name, event_type, worker_id, \
-                 data, names, tenant) \
-               VALUES ($1, $2, $3, $4, $5, $6, $7, $8::json, $9, $10) RETURNING id, tenant, transaction_id, created_at), \
-             counted AS ( \
-               INSERT INTO queen.trace_totals AS t (tenant, name, trace_count, message_count, last_seen) \
-               SELECT trace.tenant, u.name, 1, 1, trace.created_at FROM trace, unnest($9) WITH ORDINALITY AS u (name, ord) \
-               ORDER BY u.ord \
-               ON CONFLICT (tenant, name) DO UPDATE SET trace_count = t.trace_count + 1, \
-                 message_count = t.message_count + CASE WHEN EXISTS ( \
-                   SELECT 1 FROM queen.trace_names n WHERE queen.index_key(n.tenant) = t.tenant AND queen.index_key(md5(n.name)) = md5(t.name) \
-                     AND queen.index_key(md5(n.transaction_id)) = md5($4)) THEN 0 ELSE 1 END, \
-                 last_seen = greatest(t.last_seen, excluded.last_seen)) \
-             INSERT INTO queen.trace_names (tenant, name, created_at, trace_id, transaction_id) \
-             SELECT trace.tenant, u.name, trace.created_at, trace.id, trace.transaction_id FROM trace, unnest($9) AS u (name)",
-        )
-        .bind(id)
-        .bind(trace.partition)
-        .bind(self.ids().partition_of(trace.partition).map(|id| id.0))
-        .bind(&trace.transaction_id)
-        .bind(&trace.group)
-        .bind(&trace.event_type)
-        .bind(worker)
-        .bind(&trace.data)
-        .bind(&trace.names)
-        .bind(trace.tenant.0)
-        .execute(&self.pool)
-        .timed("recording a trace")
-        .await?;
+        sqlx::query(sql_file!("record_trace"))
+            .bind(id)
+            .bind(trace.partition)
+            .bind(self.ids().partition_of(trace.partition).map(|id| id.0))
+            .bind(&trace.transaction_id)
+            .bind(&trace.group)
+            .bind(&trace.event_type)
+            .bind(worker)
+            .bind(&trace.data)
+            .bind(&trace.names)
+            .bind(trace.tenant.0)
+            .execute(&self.pool)
+            .timed("recording a trace")
+            .await?;
         Ok(())
     }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, PartitionId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, newest};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerCounts {
@@ -62,8 +62,7 @@ impl Store {
 
     pub(in crate::store) async fn consumer_counts(&self, groups: Vec<i32>) -> StoreResult<ConsumerReport> {
         // `IS TRUE` keeps the subquery a hash lookup. A join would compare every pair of groups.
-        let sql =
-            concat!("SELECT * FROM (", live_counts!(), ") r WHERE (group_id IN (SELECT unnest($1::int[]))) IS TRUE");
+        let sql = "SELECT * FROM queen.live_consumers() WHERE (group_id IN (SELECT unnest($1::int[]))) IS TRUE";
         let rows: Vec<(i32, i64, i64)> =
             sqlx::query_as(sql).bind(groups).fetch_all(&self.pool).timed("listing groups").await?;
         Ok(rows
@@ -76,15 +75,14 @@ impl Store {
     pub async fn late_groups(&self, acks: &BTreeMap<(PartitionId, String), i64>) -> StoreResult<Vec<LateGroup>> {
         let (partitions, names): (Vec<i64>, Vec<&str>) = acks.keys().map(|(id, name)| (id.0, name.as_str())).unzip();
         let counts: Vec<i64> = acks.values().copied().collect();
-        sqlx::query_as(concat!(
+        sqlx::query_as(
             "SELECT g.id, u.name, q.name AS queue, sum(u.acks)::bigint AS acks \
              FROM unnest($1::bigint[], $2::text[], $3::bigint[]) AS u (partition_id, name, acks), \
-               LATERAL (SELECT queue_id FROM queen.log_partitions WHERE",
-            newest!("id", "u.partition_id"),
-            ") p, LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g, \
+               queen.partition_by_id(u.partition_id) p, \
+               LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g, \
                LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
-             GROUP BY 1, 2, 3 ORDER BY 4 DESC"
-        ))
+             GROUP BY 1, 2, 3 ORDER BY 4 DESC",
+        )
         .bind(partitions)
         .bind(names)
         .bind(counts)

@@ -10,6 +10,7 @@ use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::catalog::queues::QueueFilter;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 use crate::store::statistics::group_minutes::{ADD_GROUPS, GROUP_HISTORY_DAYS, GroupMinute};
 
 /// The maximum number of data points that one query returns.
@@ -19,67 +20,6 @@ pub const PURGE_ROWS: i64 = 5_000;
 
 /// Every broker is expected to have written a minute's counts within this time after the minute ends.
 pub(in crate::store) const WRITTEN_WITHIN_SECONDS: f64 = 2.0;
-
-/// Assignments for an upsert that add the new value of each column to the stored one.
-macro_rules! sums {
-    ($first:literal $(, $more:literal)*) => {
-        concat!($first, " = m.", $first, " + excluded.", $first $(, ", ", $more, " = m.", $more, " + excluded.", $more)*)
-    };
-}
-
-/// Assignments for an upsert that add each counter of [`Operations`] to its stored value.
-macro_rules! operation_sums {
-    () => {
-        concat!(
-            sums!("push_requests", "push_messages", "pop_requests", "pop_messages", "ack_requests"),
-            ", ",
-            sums!("ack_success", "ack_failed", "transactions", "dead_letters", "db_errors")
-        )
-    };
-}
-
-/// Assignments for an upsert that keep the larger value of each column.
-macro_rules! maxima {
-    ($first:literal $(, $more:literal)*) => {
-        concat!($first, " = greatest(m.", $first, ", excluded.", $first, ")"
-            $(, ", ", $more, " = greatest(m.", $more, ", excluded.", $more, ")")*)
-    };
-}
-
-/// Adds one broker's counters for one minute to `queen.broker_minutes`. Both parameters are JSON objects keyed by
-/// column name: `$1` identifies the minute, the broker and the write, and `$2` holds the counters.
-const ADD_BROKER: &str = concat!(
-    "INSERT INTO queen.broker_minutes AS m \
-     SELECT * FROM jsonb_populate_record(jsonb_populate_record(NULL::queen.broker_minutes, $1), $2) \
-     ON CONFLICT (bucket, broker) DO UPDATE SET ",
-    operation_sums!(),
-    ", ",
-    sums!("loop_lag_count", "loop_lag_us_sum", "lag_count", "lag_ms_sum"),
-    ", ",
-    maxima!("loop_lag_us_max", "waiting_max", "lag_ms_max"),
-    ", pid = excluded.pid, cpu_user = excluded.cpu_user, cpu_system = excluded.cpu_system, \
-       rss_bytes = excluded.rss_bytes, pool_size = excluded.pool_size, pool_idle = excluded.pool_idle, \
-       pool_active = excluded.pool_active, uptime_seconds = excluded.uptime_seconds, last_write = excluded.last_write \
-     WHERE m.last_write <> excluded.last_write"
-);
-const ADD_QUEUES: &str = concat!(
-    "INSERT INTO queen.queue_minutes AS m \
-     SELECT * FROM jsonb_populate_recordset(jsonb_populate_record(NULL::queen.queue_minutes, $1), $2) \
-     ON CONFLICT (bucket, queue_id, broker) DO UPDATE SET ",
-    sums!("push_requests", "push_messages", "pop_messages", "pop_empty", "ack_requests", "ack_success", "ack_failed"),
-    ", ",
-    sums!("transactions", "conflated", "partitions_created", "partitions_deleted", "lag_count", "lag_ms_sum"),
-    ", ",
-    sums!("parked_sum", "parked_samples"),
-    ", ",
-    maxima!("lag_ms_max")
-);
-const ADD_LIFETIME: &str = concat!(
-    "INSERT INTO queen.lifetime AS m \
-     SELECT * FROM jsonb_populate_record(jsonb_populate_record(NULL::queen.lifetime, $1 || '{\"one\": true}'), $2) \
-     ON CONFLICT (one) DO UPDATE SET ",
-    operation_sums!()
-);
 
 /// One queue's activity on one broker in one minute. Queue id 0 holds the total of all queues that have no statistics
 /// of their own.
@@ -270,14 +210,17 @@ impl Store {
         let mut tx = self.pool.begin().timed("saving minutes").await?;
         let key =
             json!({"bucket": bucket.to_rfc3339(), "broker": broker, "last_write": write.as_u64_pair().0.cast_signed()});
-        let written = sqlx::query(ADD_BROKER).bind(&key).bind(json!(own)).execute(&mut *tx);
+        let written = sqlx::query(sql_file!("add_broker_minute")).bind(&key).bind(json!(own)).execute(&mut *tx);
         if written.timed("saving minutes").await?.rows_affected() == 0 {
             return Ok(());
         }
         // The order matters: updating the single `queen.lifetime` row first serializes the brokers, before they all
         // update the same rows of `queen.group_minutes`.
-        for (sql, rows) in [(ADD_QUEUES, json!(queues)), (ADD_LIFETIME, json!(own.totals)), (ADD_GROUPS, json!(groups))]
-        {
+        for (sql, rows) in [
+            (sql_file!("add_queue_minutes"), json!(queues)),
+            (sql_file!("add_lifetime"), json!(own.totals)),
+            (ADD_GROUPS, json!(groups)),
+        ] {
             sqlx::query(sql).bind(&key).bind(rows).execute(&mut *tx).timed("saving minutes").await?;
         }
         tx.commit().timed("saving minutes").await
@@ -325,34 +268,18 @@ impl Store {
 
     /// Returns operation counts per time interval and queue, oldest first. Deleted queues are left out.
     pub async fn queue_points(&self, window: &Window, filter: &QueueFilter) -> StoreResult<Vec<QueuePoint>> {
-        sqlx::query_as(
-            "SELECT date_bin(make_interval(mins => $3), m.bucket, 'epoch') AS bucket, q.id AS queue_id, \
-               q.name AS queue_name, q.namespace, q.task, \
-               sum(m.push_requests)::bigint AS push_requests, sum(m.push_messages)::bigint AS push_messages, \
-               sum(m.pop_messages)::bigint AS pop_messages, sum(m.pop_empty)::bigint AS pop_empty, \
-               sum(m.ack_requests)::bigint AS ack_requests, sum(m.ack_success)::bigint AS ack_success, \
-               sum(m.ack_failed)::bigint AS ack_failed, sum(m.transactions)::bigint AS transactions, \
-               sum(m.conflated)::bigint AS conflated, sum(m.partitions_created)::bigint AS partitions_created, \
-               sum(m.partitions_deleted)::bigint AS partitions_deleted, sum(m.lag_count)::bigint AS lag_count, \
-               sum(m.lag_ms_sum)::bigint AS lag_ms_sum, max(m.lag_ms_max) AS lag_ms_max, \
-               sum(m.parked_sum::float8 / greatest(m.parked_samples, 1)) / count(DISTINCT m.bucket) AS parked \
-             FROM queen.queue_minutes m CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.id = m.queue_id LIMIT 1) q \
-             WHERE m.bucket >= date_bin(make_interval(mins => $3), $1, 'epoch') AND m.bucket <= $2 \
-               AND q.tenant = $8 AND ($4::text IS NULL OR q.name = $4) \
-               AND ($5::text IS NULL OR q.namespace = $5) AND ($6::text IS NULL OR q.task = $6) \
-             GROUP BY 1, q.id, q.name, q.namespace, q.task ORDER BY 1, q.name LIMIT $7",
-        )
-        .bind(window.from)
-        .bind(window.to)
-        .bind(window.minutes)
-        .bind(&filter.queue)
-        .bind(&filter.namespace)
-        .bind(&filter.task)
-        .bind(POINTS_MAX)
-        .bind(filter.tenant.0)
-        .fetch_all(&self.pool)
-        .timed("reading minutes")
-        .await
+        sqlx::query_as(sql_file!("queue_points"))
+            .bind(window.from)
+            .bind(window.to)
+            .bind(window.minutes)
+            .bind(&filter.queue)
+            .bind(&filter.namespace)
+            .bind(&filter.task)
+            .bind(POINTS_MAX)
+            .bind(filter.tenant.0)
+            .fetch_all(&self.pool)
+            .timed("reading minutes")
+            .await
     }
 
     /// Returns the average number of waiting long polls per time interval, queue and broker, omitting zeros.
@@ -383,38 +310,15 @@ impl Store {
 
     /// Returns resource usage and activity per time interval, for one broker or for each, oldest first.
     pub async fn broker_points(&self, window: &Window, broker: Option<&str>) -> StoreResult<Vec<BrokerPoint>> {
-        macro_rules! gauge {
-            ($($name:literal),+) => {
-                concat!($("ARRAY[avg(m.", $name, "), min(m.", $name, "), max(m.", $name,
-                    "), (array_agg(m.", $name, " ORDER BY m.bucket DESC))[1]]::float8[] AS ", $name, ", "),+)
-            };
-        }
-        sqlx::query_as(concat!(
-            "SELECT date_bin(make_interval(mins => $3), m.bucket, 'epoch') AS bucket, m.broker, \
-               max(m.bucket) AS last_seen, (array_agg(m.pid ORDER BY m.bucket DESC))[1] AS pid, ",
-            gauge!("cpu_user", "cpu_system", "rss_bytes", "pool_size", "pool_idle", "pool_active", "uptime_seconds"),
-            "sum(m.loop_lag_count)::bigint AS loop_lag_count, sum(m.loop_lag_us_sum)::bigint AS loop_lag_us_sum, \
-               max(m.loop_lag_us_max) AS loop_lag_us_max, max(m.waiting_max) AS waiting_max, \
-               sum(m.push_requests)::bigint AS push_requests, sum(m.push_messages)::bigint AS push_messages, \
-               sum(m.pop_requests)::bigint AS pop_requests, sum(m.pop_messages)::bigint AS pop_messages, \
-               sum(m.ack_requests)::bigint AS ack_requests, sum(m.ack_success)::bigint AS ack_success, \
-               sum(m.ack_failed)::bigint AS ack_failed, sum(m.transactions)::bigint AS transactions, \
-               sum(m.dead_letters)::bigint AS dead_letters, sum(m.db_errors)::bigint AS db_errors, \
-               sum(m.lag_count)::bigint AS lag_count, sum(m.lag_ms_sum)::bigint AS lag_ms_sum, \
-               max(m.lag_ms_max) AS lag_ms_max \
-             FROM queen.broker_minutes m \
-             WHERE m.bucket >= date_bin(make_interval(mins => $3), $1, 'epoch') AND m.bucket <= $2 \
-               AND ($4::text IS NULL OR m.broker = $4) \
-             GROUP BY 1, m.broker ORDER BY 1, 2 LIMIT $5"
-        ))
-        .bind(window.from)
-        .bind(window.to)
-        .bind(window.minutes)
-        .bind(broker)
-        .bind(POINTS_MAX)
-        .fetch_all(&self.pool)
-        .timed("reading minutes")
-        .await
+        sqlx::query_as(sql_file!("broker_points"))
+            .bind(window.from)
+            .bind(window.to)
+            .bind(window.minutes)
+            .bind(broker)
+            .bind(POINTS_MAX)
+            .fetch_all(&self.pool)
+            .timed("reading minutes")
+            .await
     }
 
     /// Returns the all-time operation counts of all brokers. Each broker adds its counts once a minute.

@@ -1,6 +1,5 @@
 //! The statements that compute and store statistics: the message counts of each queue, and per-minute counters.
 
-pub mod backlog;
 pub mod census;
 pub mod consumers;
 pub mod group_minutes;

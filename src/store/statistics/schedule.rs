@@ -8,6 +8,7 @@ use chrono::{DateTime, Utc};
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 const DURING: &str = "paging queues";
 /// A queue of at most this cost is small. Small queues share their statements, and have no mark.
@@ -15,28 +16,6 @@ pub const SMALL_COST_MAX: i64 = 200;
 /// One sweep visits this many queues, and returns small ones of this cost in sum.
 const SWEEP_QUEUES_MAX: i64 = 1_000;
 const SWEEP_COST_MAX: i64 = 8_000;
-
-/// Finds the changes that no broker has marked. It returns the next small queues in id order, and marks the others if their
-/// basis has changed. A broker that has died may have changed any queue, so all that are not small are marked unless
-/// they were counted since.
-const SWEEP: &str = concat!(
-    "WITH page AS MATERIALIZED (SELECT * FROM ( \
-         SELECT *, sum(CASE WHEN cost <= $5 THEN greatest(cost, 8) ELSE 0 END) OVER (ORDER BY id + 0) AS total, count(*) OVER () AS visited \
-         FROM (SELECT id, fenced, q AS queue FROM queen.queues q WHERE id > $2 ORDER BY id LIMIT $3) q, \
-           LATERAL (SELECT coalesce(min(cost), 0) AS cost, min(basis) AS counted_basis, min(counted_at) AS counted_at \
-             FROM queen.censuses WHERE queue_id = q.id) m) q WHERE total <= $4), \
-     reached AS (UPDATE queen.turns SET reached = coalesce((SELECT max(id) FROM page HAVING max(visited) = $3 OR count(*) < max(visited)), 0) \
-       WHERE name = $1), \
-     death AS MATERIALIZED (SELECT max(last_seen) + interval '10 seconds' AS at FROM queen.brokers WHERE last_seen < now() - interval '10 seconds'), \
-     outdated AS (SELECT id FROM page q WHERE cost > $5 AND (counted_at > clock_timestamp() OR counted_basis <> (SELECT basis FROM queen.census_basis(queue))) UNION SELECT queue_id FROM queen.censuses WHERE due_at > now() AND cost > $5 AND (SELECT at FROM death) IS NOT NULL \
-         AND (counted_at < (SELECT at FROM death)) IS TRUE), \
-     marked AS (UPDATE queen.censuses SET due_at = now() WHERE queue_id = ANY (ARRAY ( \
-       SELECT m.queue_id FROM outdated o, LATERAL (SELECT queue_id FROM queen.censuses \
-         WHERE queue_id = o.id AND (due_at <= now()) IS NOT TRUE FOR UPDATE SKIP LOCKED) m))), \
-     orphans AS (DELETE FROM queen.censuses WHERE queue_id = ANY (ARRAY (SELECT queue_id FROM queen.censuses m \
-       WHERE due_at < now() - interval '1 hour' AND (SELECT id FROM queen.queues WHERE id = m.queue_id) IS NULL FOR UPDATE SKIP LOCKED))) \
-     SELECT id AS queue_id, cost FROM page WHERE cost <= $5 AND NOT fenced"
-);
 
 /// A queue, and what its census is expected to cost. The unit is one pair of partition and group.
 #[derive(Clone, Copy, Debug, sqlx::FromRow)]
@@ -50,8 +29,9 @@ pub struct Due {
 pub struct DueQueues {
     /// Longest due first, but those that only await their full pass come last.
     pub due: Vec<Due>,
-    /// Whether any queue, due or not, costs more than was asked for.
+    /// Whether any queue, due or not, costs more than the given cost, and when such a queue was last counted.
     pub has_costlier: bool,
+    pub costlier_counted_at: Option<DateTime<Utc>>,
 }
 
 #[derive(Clone, Copy, Debug, sqlx::FromRow)]
@@ -75,31 +55,6 @@ impl Changes {
     pub fn is_empty(&self) -> bool {
         self.queues.is_empty() && self.groups.is_empty() && self.edited.is_empty()
     }
-}
-
-/// SQL for the [`DueColumns`] of the due queues that meet `$condition`. Queues that are write-protected for a tenant move are left
-/// out, because the data of an unfinished import has not been validated yet.
-macro_rules! due_queues {
-    ($condition:literal) => {
-        concat!(
-            " FROM (SELECT coalesce(array_agg(queue_id), '{}') AS ids, coalesce(array_agg(cost), '{}') AS costs, \
-                 coalesce(array_agg(is_unchanged), '{}') AS unchanged FROM ( \
-               SELECT queue_id, cost, (due_at = full_pass_at) IS TRUE AS is_unchanged FROM queen.censuses m WHERE due_at <= now() AND ",
-            $condition,
-            " AND (SELECT NOT fenced FROM queen.queues WHERE id = m.queue_id) ORDER BY due_at LIMIT 20000) d) due"
-        )
-    };
-}
-
-/// The ids and costs of due queues, whether each only awaits its full pass, and one further column.
-type DueColumns<T> = (Vec<i32>, Vec<i64>, Vec<bool>, T);
-
-/// Puts the unchanged queues last, so that thousands of idle ones cannot delay a busy one.
-fn in_order<T>((ids, costs, unchanged, further): DueColumns<T>) -> (Vec<Due>, T) {
-    let queues = ids.into_iter().zip(costs).map(|(id, cost)| Due { queue: QueueId(id), cost });
-    let mut queues: Vec<_> = queues.zip(unchanged).collect();
-    queues.sort_by_key(|(_, is_unchanged)| *is_unchanged);
-    (queues.into_iter().map(|(due, _)| due).collect(), further)
 }
 
 impl Store {
@@ -134,27 +89,25 @@ impl Store {
     }
 
     pub async fn due_queues_up_to(&self, cost_max: i64) -> StoreResult<DueQueues> {
-        let sql = concat!(
-            "SELECT due.*, EXISTS (SELECT FROM queen.censuses WHERE due_at > '-infinity' AND cost > $1)",
-            due_queues!("cost <= $1")
-        );
-        let (due, has_costlier) =
-            in_order(sqlx::query_as(sql).bind(cost_max).fetch_one(&self.pool).timed(DURING).await?);
-        Ok(DueQueues { due, has_costlier })
+        self.due_censuses(cost_max, false).await
     }
 
-    /// Returns the due queues that cost more than `cost`, and when a queue of such a cost was last counted.
-    pub async fn due_queues_above(&self, cost: i64) -> StoreResult<(Vec<Due>, Option<DateTime<Utc>>)> {
-        let sql = concat!(
-            "SELECT due.*, (SELECT max(counted_at) FROM queen.censuses WHERE due_at > '-infinity' AND cost > $1)",
-            due_queues!("cost > $1")
-        );
-        Ok(in_order(sqlx::query_as(sql).bind(cost).fetch_one(&self.pool).timed(DURING).await?))
+    pub async fn due_queues_above(&self, cost: i64) -> StoreResult<DueQueues> {
+        self.due_censuses(cost, true).await
+    }
+
+    async fn due_censuses(&self, cost: i64, is_above: bool) -> StoreResult<DueQueues> {
+        let query = sqlx::query_as(sql_file!("due_queues")).bind(cost).bind(is_above);
+        let (ids, costs, has_costlier, costlier_counted_at): (Vec<i32>, Vec<i64>, _, _) =
+            query.fetch_one(&self.pool).timed(DURING).await?;
+        let due = ids.into_iter().zip(costs).map(|(id, cost)| Due { queue: QueueId(id), cost }).collect();
+        Ok(DueQueues { due, has_costlier, costlier_counted_at })
     }
 
     /// Continues the sweep of the turn `name` after this queue id.
     pub async fn sweep_queues(&self, name: &str, after: i32) -> StoreResult<Vec<Due>> {
-        let query = sqlx::query_as(SWEEP).bind(name).bind(after).bind(SWEEP_QUEUES_MAX).bind(SWEEP_COST_MAX);
+        let query =
+            sqlx::query_as(sql_file!("sweep")).bind(name).bind(after).bind(SWEEP_QUEUES_MAX).bind(SWEEP_COST_MAX);
         query.bind(SMALL_COST_MAX).fetch_all(&self.claims).timed(DURING).await
     }
 

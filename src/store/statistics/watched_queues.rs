@@ -4,7 +4,8 @@
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::statistics::group_stats::{PartitionStates, group_states, valid_at};
+use crate::store::statement::sql_file;
+use crate::store::statistics::group_stats::PartitionStates;
 
 /// Per-minute counters that are older than this many minutes are no longer exported as metrics.
 pub const MINUTES_MAX: i32 = 5;
@@ -92,50 +93,28 @@ impl Store {
     /// Returns each queue's counters for the latest completed minute within the last [`MINUTES_MAX`] minutes. If a
     /// queue has no such row, its row for the current minute is used. A broker saves that row early when it shuts down.
     pub async fn watched_minutes(&self, queues: &[QueueId]) -> StoreResult<Vec<WatchedMinute>> {
-        sqlx::query_as(
-            "SELECT u.queue_id, extract(epoch FROM clock_timestamp() - m.bucket)::float8 AS age, m.push_requests, \
-               m.push_messages, m.pop_messages, m.pop_empty, m.ack_success, m.ack_failed, m.transactions, m.conflated, \
-               m.lag_ms_avg, m.lag_ms_max, m.parked \
-             FROM unnest($1::int[]) AS u (queue_id) \
-             CROSS JOIN LATERAL (SELECT b.bucket, m.* FROM generate_series(-1, $2) AS minutes (ago) \
-               CROSS JOIN LATERAL (SELECT date_trunc('minute', clock_timestamp() - make_interval(secs => $3)) \
-                   - make_interval(mins => minutes.ago) \
-                 AS bucket) b \
-               CROSS JOIN LATERAL (SELECT count(*) AS brokers, sum(m.push_requests)::bigint AS push_requests, \
-                   sum(m.push_messages)::bigint AS push_messages, sum(m.pop_messages)::bigint AS pop_messages, \
-                   sum(m.pop_empty)::bigint AS pop_empty, sum(m.ack_success)::bigint AS ack_success, \
-                   sum(m.ack_failed)::bigint AS ack_failed, sum(m.transactions)::bigint AS transactions, \
-                   sum(m.conflated)::bigint AS conflated, \
-                   (sum(m.lag_ms_sum) / greatest(sum(m.lag_count), 1))::float8 AS lag_ms_avg, \
-                   max(m.lag_ms_max) AS lag_ms_max, \
-                   sum(m.parked_sum::float8 / greatest(m.parked_samples, 1)) AS parked \
-                 FROM queen.queue_minutes m \
-                 WHERE m.bucket = ANY (ARRAY[b.bucket]) AND m.queue_id = u.queue_id) m \
-               WHERE m.brokers > 0 ORDER BY minutes.ago <= 0, minutes.ago LIMIT 1) m",
-        )
-        .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
-        .bind(MINUTES_MAX - 1)
-        .bind(crate::store::statistics::minutes::WRITTEN_WITHIN_SECONDS)
-        .fetch_all(&self.pool)
-        .timed("watched queues")
-        .await
+        sqlx::query_as(sql_file!("watched_minutes"))
+            .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
+            .bind(MINUTES_MAX - 1)
+            .bind(crate::store::statistics::minutes::WRITTEN_WITHIN_SECONDS)
+            .fetch_all(&self.pool)
+            .timed("watched queues")
+            .await
     }
 
     /// Lists the consumer groups of these queues with their stored figures, up to [`GROUPS_MAX`] per queue.
     pub async fn watched_groups(&self, queues: &[QueueId]) -> StoreResult<Vec<WatchedGroup>> {
-        sqlx::query_as(concat!(
+        sqlx::query_as(
             "SELECT g.id, u.queue_id, q.name AS queue, g.name AS group_name, coalesce(s.lag, 0) AS lag, \
-               coalesce(s.running, 0) AS running, states.*, date_part('epoch', statement_timestamp() - s.at) AS age, \
-               greatest(date_part('epoch', s.at - s.oldest_at), 0) AS lag_seconds, \
-               greatest(date_part('epoch', s.at - CASE WHEN states.deliverable > 0 THEN s.deliverable_at END), 0) AS deliverable_seconds \
+               coalesce(s.running, 0) AS running, states.*, date_part('epoch', statement_timestamp() - v.at) AS age, \
+               greatest(date_part('epoch', v.at - s.oldest_at), 0) AS lag_seconds, \
+               greatest(date_part('epoch', v.at - CASE WHEN states.deliverable > 0 THEN s.deliverable_at END), 0) AS deliverable_seconds \
              FROM unnest($1::int[]) AS u (queue_id) CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = u.queue_id OFFSET 0) q \
              CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
                ORDER BY g.queue_id, g.name LIMIT $2) g \
-             LEFT JOIN LATERAL (SELECT *, ",
-            valid_at!("u.queue_id"),
-            " AS at FROM queen.group_stats s WHERE group_id = g.id OFFSET 0) s ON true",
-            group_states!()
-        ))
+             LEFT JOIN LATERAL (SELECT * FROM queen.group_stats WHERE group_id = g.id OFFSET 0) s ON true \
+             CROSS JOIN LATERAL (SELECT * FROM queen.valid_at(u.queue_id, s.counted_at) OFFSET 0) v CROSS JOIN queen.group_states(q, g, s) states",
+        )
         .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
         .bind(GROUPS_MAX)
         .fetch_all(&self.pool)

@@ -4,10 +4,9 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::ids::{LeaseId, PartitionId, QueueId, TenantId};
+use crate::store::Store;
 use crate::store::catalog::new_rows::insert_cursors;
-use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, newest};
 
 const CLAIMING: &str = "claiming idle partitions";
 
@@ -54,49 +53,22 @@ pub struct IdlePartition {
     pub expires_at: Option<DateTime<Utc>>,
 }
 
-/// A query that reads the state of a consumer group in several partitions: its cursor, and whether it has a lease or a
-/// backlog. `$1` is the queue, `$2` the group's name and `$3` the partitions. A group that has never popped starts at
-/// the first message.
-macro_rules! positioned {
-    () => {
-        concat!(
-            "SELECT p.id, p.name, p.last_offset, g.id AS group_id, c.ctid AS place, c.xmin AS version, \
-               (c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() OR c.paused_until > statement_timestamp()) IS TRUE AS is_leased, \
-               p.last_offset > greatest(p.log_start - 1, coalesce(c.committed, CASE WHEN g.mode IS NOT NULL THEN ",
-            start_of!(),
-            " END)) AS has_backlog \
-             FROM unnest($3::bigint[]) AS u (id) CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
-            newest!("id", "u.id"),
-            ") p LEFT JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = $2 \
-               AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g ON true \
-             LEFT JOIN LATERAL (SELECT ctid, xmin, * FROM queen.log_consumers WHERE partition_id = p.id AND",
-            newest!("group_id", "g.id"),
-            ") c ON true WHERE p.queue_id = $1"
-        )
-    };
-}
-
 // Leases the idle partitions. As in a pop, a cursor is skipped if it is locked or has changed since it was read.
-const CLAIM: &str = concat!(
-    "WITH found AS MATERIALIZED ( \
-       SELECT f.*, l.place AS locked FROM (",
-    positioned!(),
-    " OFFSET 0) f LEFT JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
+const CLAIM: &str = "WITH found AS MATERIALIZED ( \
+       SELECT f.*, l.place AS locked FROM queen.stream_positions($1, $2, $3) f LEFT JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
          WHERE ctid = f.place AND xmin = f.version AND NOT f.is_leased AND NOT f.has_backlog \
          FOR NO KEY UPDATE SKIP LOCKED) l ON true), \
      claimed AS (UPDATE queen.log_consumers c SET worker_id = $4, batch_end = c.committed, \
          lease_acquired_at = statement_timestamp(), lease_expires_at = statement_timestamp() + make_interval(secs => $5) \
        FROM found f WHERE c.ctid = f.locked) \
      SELECT id, name, place IS NOT NULL AS has_cursor, is_leased, has_backlog, \
-       CASE WHEN locked IS NOT NULL THEN statement_timestamp() + make_interval(secs => $5) END AS expires_at FROM found"
-);
+       CASE WHEN locked IS NOT NULL THEN statement_timestamp() + make_interval(secs => $5) END AS expires_at FROM found";
 
 // Creates missing cursors at the end of idle partitions. Lock order, as in a pop: the partitions, then the group.
 const CREATE_CURSORS: &str = concat!(
     "WITH idle AS MATERIALIZED ( \
-       SELECT f.id, f.group_id, f.last_offset FROM (",
-    positioned!(),
-    " OFFSET 0) f JOIN queen.log_partitions k ON k.id = ANY (ARRAY[f.id]) \
+       SELECT f.id, f.group_id, f.last_offset FROM queen.stream_positions($1, $2, $3) f \
+       JOIN queen.log_partitions k ON k.id = ANY (ARRAY[f.id]) \
        WHERE f.place IS NULL AND NOT f.has_backlog ORDER BY f.id FOR KEY SHARE OF k), \
      kept AS MATERIALIZED ( \
        SELECT id FROM queen.consumer_groups WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM idle)) FOR KEY SHARE), \

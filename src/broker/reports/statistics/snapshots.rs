@@ -19,7 +19,7 @@ use crate::broker::ready::ReadyIndex;
 use crate::config::StatisticsConfig;
 use crate::store::Store;
 use crate::store::statistics::census::{LIGHT_COST_MAX, Pass, Rules};
-use crate::store::statistics::schedule::{Changes, Due};
+use crate::store::statistics::schedule::{Changes, Due, DueQueues};
 use crate::store::statistics::sizes::SizeScan;
 
 const LIGHT_TURN: &str = "census";
@@ -146,7 +146,8 @@ impl Statistics {
         if !self.state.has_heavy.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let (due, counted_at) = self.store.due_queues_above(LIGHT_COST_MAX).await?;
+        let DueQueues { due, costlier_counted_at: counted_at, .. } =
+            self.store.due_queues_above(LIGHT_COST_MAX).await?;
         let has_news = std::mem::replace(&mut *self.state.heavy_counted_at.lock(), counted_at) != counted_at;
         let hold = self.interval().saturating_mul(HEAVY_HOLD_INTERVALS);
         if due.is_empty() || !self.store.begin_paced_run(HEAVY_TURN, hold).await? {

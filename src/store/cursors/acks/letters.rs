@@ -5,11 +5,11 @@ use sqlx::query::Query;
 use sqlx::{FromRow, PgExecutor, Postgres};
 
 use crate::ids::{Offset, PartitionId};
+use crate::store::Store;
 use crate::store::dead_letters::{LetterSource, NewDeadLetter};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 use crate::store::statement::by_ordinal;
-use crate::store::{Store, newest};
 
 /// Asks for the segment that contains `offset`.
 #[derive(Clone, Copy, Debug)]
@@ -47,18 +47,16 @@ async fn letter_sources(
     executor: impl PgExecutor<'_>,
     requests: &[SourceRequest],
 ) -> StoreResult<Vec<Option<LetterSource>>> {
-    let rows = sqlx::query(concat!(
+    let rows = sqlx::query(
         "SELECT u.ord, s.base_offset, s.created_at, s.payload_bytes, \
            CASE WHEN s.payload_bytes > u.bytes_max THEN ''::bytea ELSE s.frames END AS frames, q.tenant, p.queue_id, \
            q.name AS queue_name, p.name AS partition_name, q.encryption_enabled AS encrypts \
          FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) WITH ORDINALITY AS u (id, log_offset, bytes_max, ord), \
-           LATERAL (SELECT * FROM queen.log_partitions WHERE",
-        newest!("id", "u.id"),
-        ") p, LATERAL (SELECT * FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
+           queen.partition_by_id(u.id) p, LATERAL (SELECT * FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
            LATERAL (SELECT * FROM queen.log_segments WHERE partition_id = u.id AND base_offset <= u.log_offset \
              ORDER BY base_offset DESC LIMIT 1) s \
-         WHERE p.log_start <= u.log_offset AND s.base_offset + s.message_count > u.log_offset"
-    ))
+         WHERE p.log_start <= u.log_offset AND s.base_offset + s.message_count > u.log_offset",
+    )
     .bind(requests.iter().map(|request| request.partition.0).collect::<Vec<_>>())
     .bind(requests.iter().map(|request| request.offset.0).collect::<Vec<_>>())
     .bind(requests.iter().map(|request| i64::try_from(request.bytes_max).unwrap_or(i64::MAX)).collect::<Vec<_>>())

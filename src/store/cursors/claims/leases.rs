@@ -5,35 +5,12 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
-use crate::store::catalog::positions::position_of;
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, newest};
+use crate::store::statement::sql_file;
 
 /// The longest allowed lease, which keeps date arithmetic from overflowing.
 pub const LEASE_SECONDS_MAX: i64 = 10 * 365 * 86_400;
-
-/// SQL that applies the assignments `$set` to the cursors of leases, and returns the live leases that it had to skip.
-macro_rules! end_leases_sql {
-    ($set:literal) => {
-        concat!(
-            "WITH u AS MATERIALIZED ( \
-               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id)), \
-             held AS MATERIALIZED ( \
-               SELECT u.* FROM u JOIN queen.log_consumers c \
-                 ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-               WHERE c.worker_id = u.worker_id AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
-               ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
-             freed AS ( \
-               UPDATE queen.log_consumers c SET ", $set, " \
-               FROM held h WHERE c.partition_id = ANY (ARRAY[h.partition_id]) AND c.group_id = h.group_id \
-                 AND c.worker_id = h.worker_id) \
-             SELECT u.* FROM u JOIN queen.log_consumers c \
-               ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-             WHERE c.worker_id = u.worker_id AND c.lease_expires_at > statement_timestamp() \
-             EXCEPT SELECT * FROM held"
-        )
-    };
-}
 
 /// A lease that covers several partitions, with the list of those partitions.
 #[derive(Debug)]
@@ -156,13 +133,7 @@ impl Store {
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
     ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
-        let sql = end_leases_sql!(
-            "worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, \
-             attempts = CASE WHEN c.attempts > 1 THEN c.attempts - 1 END, \
-             attempt_start = CASE WHEN c.attempts > 1 THEN c.attempt_start END, \
-             attempt_end = CASE WHEN c.attempts > 1 THEN c.attempt_start END"
-        );
-        self.end_leases(sql, leases).await
+        self.end_leases(leases, false).await
     }
 
     /// Like [`Store::return_leases`], but lets the leases expire now, so that their deliveries count.
@@ -170,19 +141,19 @@ impl Store {
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
     ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
-        let sql = end_leases_sql!("lease_expires_at = least(c.lease_expires_at, statement_timestamp())");
-        self.end_leases(sql, leases).await
+        self.end_leases(leases, true).await
     }
 
     async fn end_leases(
         &self,
-        sql: &'static str,
         leases: &[(PartitionId, GroupId, LeaseId)],
+        counts_delivery: bool,
     ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
-        let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(sql)
+        let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(sql_file!("end_leases"))
             .bind(leases.iter().map(|(partition, ..)| partition.0).collect::<Vec<i64>>())
             .bind(leases.iter().map(|(_, group, _)| group.0).collect::<Vec<i32>>())
             .bind(leases.iter().map(|(.., lease_id)| lease_id.0).collect::<Vec<Uuid>>())
+            .bind(counts_delivery)
             .fetch_all(&self.claims)
             .timed("returning leases")
             .await?;
@@ -207,58 +178,14 @@ impl Store {
         delay_seconds: i32,
     ) -> StoreResult<(i64, Option<Duration>)> {
         let ids: Vec<i64> = partitions.iter().map(|p| p.0).collect();
-        let (messages, wait): (i64, Option<f64>) = sqlx::query_as(concat!(
-            "SELECT coalesce(sum(CASE WHEN x.is_suspect THEN $3 ELSE m.messages END), 0)::bigint, \
-               extract(epoch FROM min(m.hidden) + make_interval(secs => $4) - clock_timestamp())::float8 \
-             FROM (SELECT id, $2::int AS group_id FROM unnest($1::bigint[]) AS u (id) OFFSET 0) u \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
-            newest!("id", "u.id"),
-            ") p JOIN LATERAL ",
-            position_of!("u.group_id"),
-            " c ON true \
-             CROSS JOIN LATERAL (SELECT greatest(c.committed, c.handed_out, p.log_start - 1) AS done) d \
-             LEFT JOIN LATERAL ( \
-               SELECT k.due_from, q.ordered AND greatest(q.max_deliveries - 2, 1) <= ( \
-                   SELECT count(*) FROM unnest(k.expired_ends || k.batch_end) AS lease_end WHERE lease_end > d.done) \
-                 OR EXISTS (SELECT FROM queen.deliveries WHERE k.due_from IS NOT NULL AND queen.index_key(partition_id) = u.id \
-                   AND queen.index_key(group_id) = u.group_id AND queen.index_key(due_at) BETWEEN k.due_from AND statement_timestamp() \
-                   AND queen.goes_alone(receives, failures, queen.expiries_of(expiries, lease_id), q.retry_limit, \
-                     q.max_deliveries)) AS is_suspect \
-               FROM (SELECT ordered, retry_limit, max_deliveries FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
-                 LATERAL (SELECT expired_ends, batch_end, \
-                     CASE WHEN next_due = least(due_marks[1], due_marks[2], due_marks[3], due_marks[4]) \
-                       THEN least(due_marks[1], due_marks[2], due_marks[3]) ELSE next_due END AS due_from \
-                   FROM queen.log_consumers \
-                   WHERE (q.max_deliveries > 0 OR NOT q.ordered) AND partition_id = u.id AND",
-            newest!("group_id", "u.group_id"),
-            ") k OFFSET 0) x ON true \
-             CROSS JOIN LATERAL ( \
-               SELECT p.last_offset - d.done AS messages, NULL::timestamptz AS hidden WHERE $4 <= 0 \
-               UNION ALL \
-               SELECT sum(greatest(s.base_offset + s.message_count - greatest(s.base_offset, d.done + 1), 0)) \
-                   FILTER (WHERE s.seen), \
-                 min(s.created_at) FILTER (WHERE NOT s.seen) \
-               FROM (SELECT base_offset, message_count, created_at, \
-                       created_at <= clock_timestamp() - make_interval(secs => $4) \
-                         OR created_at > clock_timestamp() + make_interval(secs => greatest($4, 10)) AS seen \
-                     FROM queen.log_segments \
-                     WHERE partition_id = u.id AND base_offset <= p.last_offset AND base_offset >= coalesce(( \
-                       SELECT max(base_offset) FROM queen.log_segments \
-                       WHERE partition_id = u.id AND base_offset <= d.done + 1), 0) \
-                     ORDER BY base_offset LIMIT $3 + 1) s \
-               WHERE $4 > 0 \
-               UNION ALL SELECT count(*), NULL FROM (SELECT FROM queen.deliveries \
-                 WHERE c.handed_out IS NOT NULL AND queen.index_key(partition_id) = c.partition_id AND queen.index_key(group_id) = c.group_id \
-                   AND queen.index_key(due_at) BETWEEN coalesce(x.due_from, c.next_due) AND statement_timestamp() LIMIT $3) due) m \
-             WHERE c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()",
-        ))
-        .bind(ids)
-        .bind(group.0)
-        .bind(batch)
-        .bind(f64::from(delay_seconds))
-        .fetch_one(&self.pool)
-        .timed("counting deliverable messages")
-        .await?;
+        let (messages, wait): (i64, Option<f64>) = sqlx::query_as(sql_file!("count_deliverable"))
+            .bind(ids)
+            .bind(group.0)
+            .bind(batch)
+            .bind(f64::from(delay_seconds))
+            .fetch_one(&self.pool)
+            .timed("counting deliverable messages")
+            .await?;
         Ok((messages, wait.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default())))
     }
 }
