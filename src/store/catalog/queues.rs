@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::profile::StoredProfile;
 use crate::ids::{QueueId, QueueName, TenantId};
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::statement::sql_file;
 use crate::store::{Connection, Store};
 
 /// The factor by which the retry delay grows after each failure (queue option `retryBackoff`). It is at least 1.
@@ -238,6 +239,7 @@ pub struct QueueFilter {
     pub task: Option<String>,
 }
 
+/// Selects the columns of [`QueueRow`].
 macro_rules! select_queues {
     ($from:literal) => {
         concat!(
@@ -370,79 +372,47 @@ async fn write_options(
     o: &QueueOptions,
     is_there: bool,
 ) -> StoreResult<Option<PgRow>> {
-    // For an existing queue, the insert reuses its id, because the column's default would consume a sequence value.
-    sqlx::query(
-        "INSERT INTO queen.queues (id, name, namespace, task, lease_time, retry_limit, retry_delay, \
-           dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
-           retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
-           encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
-           priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries, \
-           ordered, was_unordered, max_concurrency, max_messages_per_second, \
-           dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, \
-           max_concurrency_per_partition, max_rate_per_partition, declared_lease_time, declared_retry_limit) \
-         OVERRIDING SYSTEM VALUE \
-         VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
-                          nextval('queen.queues_id_seq')), \
-           $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
-           $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30, $31, $32, $33, $34, $35, $36, $37) \
-         ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
-           dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
-           retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
-           encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
-           priority, ttl, max_size) = ROW (excluded.namespace, excluded.task, excluded.lease_time, \
-           excluded.retry_limit, excluded.retry_delay, excluded.dead_letter_queue, \
-           excluded.dlq_after_max_retries, excluded.delayed_processing, excluded.window_buffer, \
-           excluded.min_pop_wait_time, excluded.retention_enabled, excluded.retention_seconds, \
-           excluded.completed_retention_seconds, excluded.max_wait_time_seconds, excluded.encryption_enabled, \
-           excluded.dedup_window_seconds, excluded.retention_sink_hold, \
-           excluded.retention_sink_hold_max_seconds, excluded.priority, excluded.ttl, excluded.max_size), \
-           retry_backoff = excluded.retry_backoff, retry_delay_max = excluded.retry_delay_max, \
-           ordered = $28, was_unordered = queues.was_unordered OR NOT $28, max_concurrency = $29, max_messages_per_second = $30, \
-           dead_letter_retention_seconds = $31, group_expiry_seconds = $32, max_stored_bytes = $33, \
-           max_concurrency_per_partition = $34, max_rate_per_partition = $35, declared_lease_time = $36, \
-           declared_retry_limit = $37, max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
-         RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered, profile",
-    )
-    .bind(queue.name)
-    .bind(&o.namespace)
-    .bind(&o.task)
-    .bind(o.lease_time)
-    .bind(o.retry_limit)
-    .bind(o.retry_delay)
-    .bind(o.dead_letter_queue)
-    .bind(o.dlq_after_max_retries)
-    .bind(o.delayed_processing)
-    .bind(o.window_buffer)
-    .bind(o.min_pop_wait_time)
-    .bind(o.retention_enabled)
-    .bind(o.retention_seconds)
-    .bind(o.completed_retention_seconds)
-    .bind(o.max_wait_time_seconds)
-    .bind(o.encryption_enabled)
-    .bind(o.dedup_window_seconds)
-    .bind(&o.retention_sink_hold)
-    .bind(o.retention_sink_hold_max_seconds)
-    .bind(o.priority)
-    .bind(o.ttl)
-    .bind(o.max_size)
-    .bind(is_there)
-    .bind(queue.tenant.0)
-    .bind(o.retry_backoff.0)
-    .bind(o.retry_delay_max)
-    .bind(o.max_deliveries)
-    .bind(o.ordered)
-    .bind(o.max_concurrency)
-    .bind(o.max_messages_per_second)
-    .bind(o.dead_letter_retention_seconds)
-    .bind(o.group_expiry_seconds)
-    .bind(o.max_stored_bytes)
-    .bind(o.max_concurrency_per_partition)
-    .bind(o.max_rate_per_partition.0)
-    .bind(o.declared_lease_time)
-    .bind(o.declared_retry_limit)
-    .fetch_optional(tx)
-    .timed("configure")
-    .await
+    sqlx::query(sql_file!("write_options"))
+        .bind(queue.tenant.0)
+        .bind(queue.name)
+        .bind(is_there)
+        .bind(&o.namespace)
+        .bind(&o.task)
+        .bind(o.lease_time)
+        .bind(o.declared_lease_time)
+        .bind(o.retry_limit)
+        .bind(o.declared_retry_limit)
+        .bind(o.retry_delay)
+        .bind(o.retry_backoff.0)
+        .bind(o.retry_delay_max)
+        .bind(o.max_deliveries)
+        .bind(o.ordered)
+        .bind(o.max_concurrency)
+        .bind(o.max_messages_per_second)
+        .bind(o.max_concurrency_per_partition)
+        .bind(o.max_rate_per_partition.0)
+        .bind(o.dead_letter_queue)
+        .bind(o.dlq_after_max_retries)
+        .bind(o.delayed_processing)
+        .bind(o.window_buffer)
+        .bind(o.min_pop_wait_time)
+        .bind(o.retention_enabled)
+        .bind(o.retention_seconds)
+        .bind(o.completed_retention_seconds)
+        .bind(o.max_wait_time_seconds)
+        .bind(o.dead_letter_retention_seconds)
+        .bind(o.group_expiry_seconds)
+        .bind(o.max_stored_bytes)
+        .bind(o.encryption_enabled)
+        .bind(o.dedup_window_seconds)
+        .bind(&o.retention_sink_hold)
+        .bind(o.retention_sink_hold_max_seconds)
+        .bind(o.priority)
+        .bind(o.ttl)
+        .bind(o.max_size)
+        .fetch_optional(tx)
+        .timed("configure")
+        .await
 }
 
 fn was_encrypted(queue: QueueName<&str>) -> QueryScalar<'static, Postgres, bool, PgArguments> {

@@ -11,7 +11,7 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::QueueId;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::retention::windows::window_seconds;
+use crate::store::statement::sql_file;
 use crate::store::{Connection, Store};
 
 /// The maximum number of partition ids in one row of `queen.log_age_lists`. Larger rows would save little space, and
@@ -87,19 +87,6 @@ macro_rules! listed_partitions {
     };
 }
 
-/// For each queue in `$2`, selects the rows of `queen.log_age_lists` whose partitions may hold expired data. It takes
-/// the oldest rows first, until they name `$3` partitions of that queue.
-const DUE_LISTS: &str = concat!(
-    "SELECT l.queue_id, l.oldest_at, l.id, l.partitions FROM unnest($2::int[]) AS u (queue_id) \
-     JOIN queen.queues q ON q.id = ANY (ARRAY[u.queue_id]) \
-     CROSS JOIN LATERAL (SELECT l.*, sum(l.partitions) OVER (ORDER BY l.oldest_at, l.id) - l.partitions AS before \
-       FROM (SELECT l.queue_id, l.oldest_at, l.id, cardinality(l.partition_ids) AS partitions \
-         FROM queen.log_age_lists l WHERE l.kind = $1 AND l.queue_id = q.id \
-           AND l.oldest_at < statement_timestamp() - make_interval(secs => $5 + ",
-    window_seconds!("$1"),
-    ") ORDER BY l.oldest_at, l.id LIMIT $3) l) l WHERE l.before < $3 ORDER BY l.oldest_at, l.id LIMIT $4"
-);
-
 impl Store {
     /// Finds the sets of partitions in these queues that have been due for at least `overdue`, oldest first.
     pub async fn due_lists(
@@ -112,7 +99,7 @@ impl Store {
         let ids: Vec<i32> = queues.iter().map(|due| due.queue.0).collect();
         // Divide the partition limit among the queues, so that one queue cannot starve the others.
         let share = (partitions_max / ids.len().max(1)).max(64);
-        let mut lists: Vec<AgeList> = sqlx::query_as(DUE_LISTS)
+        let mut lists: Vec<AgeList> = sqlx::query_as(sql_file!("due_lists"))
             .bind(what.kind())
             .bind(ids)
             .bind(share as i64)

@@ -11,7 +11,7 @@ use crate::ids::PartitionId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::retention::age_lists::{AgeList, Aged, Keys, LIST_MAX};
-use crate::store::retention::windows::window_seconds;
+use crate::store::statement::sql_file;
 
 /// The scan that repairs `queen.log_age_lists` ignores partitions whose oldest data is less than this many seconds
 /// older than the scan. Their push may not have committed yet when the scan read that table.
@@ -39,23 +39,6 @@ pub struct ScannedPartition {
     pub has_segments: bool,
     pub has_hashes: bool,
 }
-
-/// Reads one page of `queen.log_age_lists`, in which each row lists partitions for retention to check. The column
-/// `live` holds the listed partitions that still have data. The empty ones can safely be dropped from the list, because
-/// their next push lists them again.
-const PAGE_OF_LISTS: &str = concat!(
-    "SELECT l.kind, l.queue_id, l.oldest_at, l.id, l.partition_ids, cardinality(l.partition_ids) AS partitions, \
-       ARRAY(SELECT p.id FROM unnest(l.partition_ids) AS i (id) JOIN queen.log_partitions p ON p.id = ANY (ARRAY[i.id]) \
-         WHERE p.last_offset >= CASE l.kind WHEN 0 THEN p.log_start ELSE p.txns_start END) AS live, \
-       extract(epoch FROM l.oldest_at - statement_timestamp())::float8 + ",
-    window_seconds!("l.kind"),
-    " AS left FROM (SELECT l.*, sum(cardinality(l.partition_ids)) OVER (ORDER BY l.kind, l.queue_id, l.oldest_at, l.id) \
-         - cardinality(l.partition_ids) AS before \
-       FROM (SELECT * FROM queen.log_age_lists WHERE (kind, queue_id, oldest_at, id) > ($1, $2, $3, $4) \
-         ORDER BY kind, queue_id, oldest_at, id LIMIT $5) l) l \
-     LEFT JOIN queen.queues q ON q.id = ANY (ARRAY[l.queue_id]) WHERE l.before < $6 \
-     ORDER BY l.kind, l.queue_id, l.oldest_at, l.id"
-);
 
 impl Store {
     /// Starts or resumes a scan of all partitions. `name` identifies the scan. Returns the id of the last scanned
@@ -104,7 +87,7 @@ impl Store {
             Some((what, list)) => (what.kind(), list.queue.0, list.oldest_at, list.id),
             None => (-1, 0, DateTime::UNIX_EPOCH, 0),
         };
-        let rows = sqlx::query(PAGE_OF_LISTS)
+        let rows = sqlx::query(sql_file!("page_lists"))
             .bind(kind)
             .bind(queue)
             .bind(oldest_at)
@@ -124,33 +107,17 @@ impl Store {
         let group_of: Vec<i32> =
             groups.iter().enumerate().flat_map(|(nth, lists)| lists.iter().map(move |_| nth as i32)).collect();
         let stale: Vec<i64> = stale.iter().map(|p| p.0).collect();
-        sqlx::query(
-            "WITH taken AS MATERIALIZED ( \
-               SELECT u.nth, l.kind, l.queue_id, l.oldest_at, l.id, l.partition_ids \
-               FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::timestamptz[], $4::bigint[], $5::int[]) \
-                 AS u (queue_id, oldest_at, id, nth) OFFSET 0) u \
-               JOIN queen.log_age_lists l ON l.kind = ANY (ARRAY[u.kind]) AND l.queue_id = u.queue_id \
-                 AND l.oldest_at = u.oldest_at AND l.id = u.id FOR UPDATE OF l SKIP LOCKED), \
-             gone AS (DELETE FROM queen.log_age_lists l USING taken t WHERE l.kind = ANY (ARRAY[t.kind]) \
-               AND l.queue_id = t.queue_id AND l.oldest_at = t.oldest_at AND l.id = t.id), \
-             members AS (SELECT m.nth, m.queue_id, m.id, min(m.oldest_at) OVER (PARTITION BY m.nth) AS oldest_at, \
-                 (row_number() OVER (PARTITION BY m.nth ORDER BY m.id) - 1) / $7 AS part \
-               FROM (SELECT t.nth, t.queue_id, i.id, min(t.oldest_at) AS oldest_at \
-                 FROM taken t CROSS JOIN LATERAL unnest(t.partition_ids) AS i (id) \
-                 WHERE i.id <> ALL ($6) GROUP BY t.nth, t.queue_id, i.id) m) \
-             INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) \
-             SELECT $1, queue_id, min(oldest_at), array_agg(id ORDER BY id) FROM members GROUP BY nth, queue_id, part",
-        )
-        .bind(what.kind())
-        .bind(keys.queues)
-        .bind(keys.oldest_at)
-        .bind(keys.ids)
-        .bind(group_of)
-        .bind(stale)
-        .bind(LIST_MAX as i64)
-        .execute(&self.claims)
-        .timed("walking partitions")
-        .await?;
+        sqlx::query(sql_file!("pack_lists"))
+            .bind(what.kind())
+            .bind(keys.queues)
+            .bind(keys.oldest_at)
+            .bind(keys.ids)
+            .bind(group_of)
+            .bind(stale)
+            .bind(LIST_MAX as i64)
+            .execute(&self.claims)
+            .timed("walking partitions")
+            .await?;
         Ok(())
     }
 
@@ -163,28 +130,13 @@ impl Store {
         partitions_max: i64,
         removal_age: Option<Duration>,
     ) -> StoreResult<Vec<ScannedPartition>> {
-        let rows: Vec<(i64, bool, bool)> = sqlx::query_as(concat!(
-            "WITH page AS MATERIALIZED ( \
-               SELECT p.id, p.queue_id, p.log_start, p.txns_start, p.last_offset, p.last_write_at \
-               FROM queen.log_partitions p WHERE p.id > $1 ORDER BY p.id LIMIT $2), \
-             empty AS (INSERT INTO queen.empty_partitions (partition_id, look_at) \
-               SELECT p.id, p.last_write_at + interval '1 day' FROM page p WHERE p.last_offset < p.log_start \
-                 AND NOT EXISTS (SELECT 1 FROM queen.empty_partitions e WHERE e.partition_id = ANY (ARRAY[p.id])) \
-               ORDER BY p.id ON CONFLICT DO NOTHING), \
-             latest AS MATERIALIZED ( \
-               SELECT p.id, greatest(statement_timestamp(), p.last_write_at + make_interval(secs => greatest($3, ",
-            window_seconds!("1"),
-            "))) AS at FROM page p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) WHERE p.last_offset < p.log_start), \
-             sooner AS (UPDATE queen.empty_partitions e SET look_at = l.at FROM latest l \
-               WHERE e.partition_id = ANY (ARRAY[l.id]) AND e.look_at - interval '1 day' > l.at) \
-             SELECT id, last_offset >= log_start, last_offset >= txns_start FROM page ORDER BY id",
-        ))
-        .bind(after.0)
-        .bind(partitions_max)
-        .bind(removal_age.map(|age| age.as_secs_f64()))
-        .fetch_all(&self.claims)
-        .timed("walking partitions")
-        .await?;
+        let rows: Vec<(i64, bool, bool)> = sqlx::query_as(sql_file!("scan_partitions"))
+            .bind(after.0)
+            .bind(partitions_max)
+            .bind(removal_age.map(|age| age.as_secs_f64()))
+            .fetch_all(&self.claims)
+            .timed("walking partitions")
+            .await?;
         let scanned =
             |(id, has_segments, has_hashes)| ScannedPartition { id: PartitionId(id), has_segments, has_hashes };
         Ok(rows.into_iter().map(scanned).collect())
@@ -199,35 +151,15 @@ impl Store {
     /// period or the interval between retention checks, whichever is longer.
     pub async fn list_missing(&self, missing: &[(Aged, PartitionId)], begun_at: DateTime<Utc>) -> StoreResult<u64> {
         let (kinds, ids): (Vec<i16>, Vec<i64>) = missing.iter().map(|(what, id)| (what.kind(), id.0)).unzip();
-        let listed: i64 = sqlx::query_scalar(
-            "WITH found AS MATERIALIZED ( \
-               SELECT u.kind, p.queue_id, u.id, a.created_at FROM unnest($1::smallint[], $2::bigint[]) AS u (kind, id) \
-               JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id]) CROSS JOIN LATERAL ( \
-                 (SELECT created_at FROM queen.log_segments s WHERE u.kind = 0 AND s.partition_id = u.id \
-                    AND s.base_offset >= p.log_start ORDER BY s.base_offset LIMIT 1) \
-                 UNION ALL \
-                 (SELECT created_at FROM queen.log_txns t WHERE u.kind = 1 AND t.partition_id = u.id \
-                    AND t.base_offset >= p.txns_start ORDER BY t.base_offset LIMIT 1)) a \
-               WHERE a.created_at < $3 - make_interval(secs => $4)), \
-             listed AS (INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) \
-               SELECT f.kind, f.queue_id, min(f.created_at), array_agg(f.id ORDER BY f.id) FROM ( \
-                 SELECT *, (row_number() OVER (PARTITION BY kind, queue_id ORDER BY created_at) - 1) / $5 AS nth \
-                 FROM found) f GROUP BY f.kind, f.queue_id, f.nth), \
-             locked AS MATERIALIZED ( \
-               SELECT f.* FROM (SELECT DISTINCT queue_id, kind FROM found) f CROSS JOIN LATERAL ( \
-                 SELECT FROM queen.retention_queues WHERE queue_id = f.queue_id AND (kind = f.kind) IS TRUE FOR UPDATE SKIP LOCKED) r), \
-             checked AS (UPDATE queen.retention_queues r SET check_at = statement_timestamp() FROM locked f \
-               WHERE r.queue_id = ANY (ARRAY[f.queue_id]) AND (r.kind = f.kind AND r.check_at > statement_timestamp()) IS TRUE) \
-             SELECT count(*) FROM found",
-        )
-        .bind(kinds)
-        .bind(ids)
-        .bind(begun_at)
-        .bind(SETTLED_SECONDS)
-        .bind(LIST_MAX as i64)
-        .fetch_one(&self.claims)
-        .timed("walking partitions")
-        .await?;
+        let listed: i64 = sqlx::query_scalar(sql_file!("list_missing"))
+            .bind(kinds)
+            .bind(ids)
+            .bind(begun_at)
+            .bind(SETTLED_SECONDS)
+            .bind(LIST_MAX as i64)
+            .fetch_one(&self.claims)
+            .timed("walking partitions")
+            .await?;
         Ok(listed.unsigned_abs())
     }
 }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::ids::{IdSpace, PartitionId, QueueId};
 use crate::store::error::{StoreResult, Timed};
-use crate::store::retention::windows::window_seconds;
+use crate::store::statement::sql_file;
 use crate::store::{Connection, Store};
 
 /// The minimum time before a partition that could not be removed is checked again. The time grows to a day, because
@@ -22,26 +22,6 @@ const RECHECK_SECONDS: f64 = 3600.0;
 /// The `kind` under which the retention history records a removed partition. The leading underscores hide it from the
 /// analytics reports.
 pub const PARTITION_DELETED: &str = "__partition_deleted__";
-
-/// Selects the partitions in `$1` that are empty, and have been unused for `$2` seconds.
-const UNUSED: &str = "SELECT p.id, p.queue_id FROM queen.log_partitions p \
-     CROSS JOIN (SELECT clock_timestamp() - make_interval(secs => $2) AS at) cutoff \
-     WHERE p.id = ANY($1) AND p.last_offset < p.log_start \
-       AND greatest(p.created_at, p.last_write_at) < cutoff.at \
-       AND (SELECT q.fenced FROM queen.queues q WHERE q.id = p.queue_id) IS NOT TRUE \
-       AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.spool_hashes h WHERE h.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
-         AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.message_events e WHERE e.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.send_keys k WHERE k.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.log_consumers c JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[c.group_id]) \
-         WHERE c.partition_id = p.id AND (g.created_at >= cutoff.at OR c.lease_acquired_at >= cutoff.at \
-           OR c.lease_expires_at >= cutoff.at OR c.rate_at >= cutoff.at OR c.paused_until >= cutoff.at) LIMIT 1) IS NULL \
-     ORDER BY p.id";
 
 impl Store {
     /// Removes up to `partitions_max` empty partitions that have been unused for `age`, and their cursors. Returns the
@@ -68,7 +48,7 @@ impl Store {
             return Ok((0, Vec::new()));
         }
         // Most candidates are still in use, and their pushes must not wait for this check.
-        let unused: Vec<(i64, i32)> = sqlx::query_as(UNUSED)
+        let unused: Vec<(i64, i32)> = sqlx::query_as(sql_file!("unused_partitions"))
             .bind(&candidates)
             .bind(age.as_secs_f64())
             .fetch_all(&self.claims)
@@ -79,27 +59,13 @@ impl Store {
             if unused.is_empty() { (Vec::new(), Vec::new()) } else { self.remove_unused(&unused, age).await? };
         // Update `queen.empty_partitions` for the partitions that were not removed. Delete the entry if the partition
         // has segments again, and otherwise schedule its next check.
-        sqlx::query(concat!(
-            "WITH stays AS MATERIALIZED ( \
-               SELECT u.id, p.id IS NULL OR p.last_offset >= p.log_start AS forget, \
-                 greatest(statement_timestamp() + make_interval(secs => $2), \
-                   statement_timestamp() + least(statement_timestamp() - p.last_write_at - make_interval(secs => $3), interval '1 day'), \
-                   greatest(p.created_at, p.last_write_at) + make_interval(secs => greatest($3, ",
-            window_seconds!("1"),
-            "))) AS look_at \
-               FROM unnest($1::bigint[]) AS u (id) LEFT JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id]) \
-               LEFT JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id])), \
-             forgotten AS (DELETE FROM queen.empty_partitions e USING stays s \
-               WHERE e.partition_id = ANY (ARRAY[s.id]) AND s.forget) \
-             UPDATE queen.empty_partitions e SET look_at = s.look_at FROM stays s \
-             WHERE e.partition_id = ANY (ARRAY[s.id]) AND NOT s.forget",
-        ))
-        .bind(candidates.iter().filter(|id| !gone.contains(id)).copied().collect::<Vec<_>>())
-        .bind(RECHECK_SECONDS)
-        .bind(age.as_secs_f64())
-        .execute(&self.claims)
-        .timed("removing partitions")
-        .await?;
+        sqlx::query(sql_file!("recheck_empty"))
+            .bind(candidates.iter().filter(|id| !gone.contains(id)).copied().collect::<Vec<_>>())
+            .bind(RECHECK_SECONDS)
+            .bind(age.as_secs_f64())
+            .execute(&self.claims)
+            .timed("removing partitions")
+            .await?;
         Ok((candidates.len() as u64, queues.into_iter().map(QueueId).collect()))
     }
 
@@ -116,7 +82,7 @@ impl Store {
         let locked = lock_cursors_of(&mut tx, &locked).await?;
         // Check the partitions in a new statement, so that its snapshot includes everything committed before they were
         // locked.
-        let mut gone: Vec<(i64, i32)> = sqlx::query_as(UNUSED)
+        let mut gone: Vec<(i64, i32)> = sqlx::query_as(sql_file!("unused_partitions"))
             .bind(&locked)
             .bind(age.as_secs_f64())
             .fetch_all(&mut *tx)

@@ -5,10 +5,12 @@
 
 use chrono::{DateTime, Utc};
 use sqlx::Row;
+use sqlx::postgres::PgRow;
 
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// How the retention history is grouped: not at all, by queue, or by the queue option `namespace` or `task`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,53 +45,11 @@ pub struct HistorySums {
     pub events: i64,
 }
 
-macro_rules! sums {
-    () => {
-        "coalesce(sum(h.messages) FILTER (WHERE h.kind = 'completed_retention'), 0)::bigint AS completed, \
-         coalesce(sum(h.messages) FILTER (WHERE h.kind = 'retention'), 0)::bigint AS aged, \
-         coalesce(sum(h.messages) FILTER (WHERE h.kind = 'max_wait_time_eviction'), 0)::bigint AS evicted, \
-         coalesce(sum(h.partitions), 0)::bigint AS events"
-    };
-}
-
-/// The `WHERE` clause for a [`HistoryQuery`]. It excludes rows whose `kind` starts with `__`, which record other events
-/// such as the removal of a partition.
-macro_rules! history_filter {
-    () => {
-        " WHERE h.at >= $1 AND h.at < $2 AND h.tenant = $5 AND left(h.kind, 2) <> '__' \
-         AND ($3::text IS NULL OR q.name = $3) "
-    };
-}
-
-const BUCKETS: &str = concat!(
-    "SELECT to_timestamp(floor(extract(epoch FROM h.at) / ($4 * 60)) * ($4 * 60)) AS bucket, ",
-    sums!(),
-    " FROM queen.retention_history h LEFT JOIN queen.queues q ON q.id = ANY (ARRAY[h.queue_id])",
-    history_filter!(),
-    "GROUP BY bucket ORDER BY bucket"
-);
-const KEYS: &str = concat!(
-    "SELECT CASE $4 WHEN 'queue' THEN q.name WHEN 'namespace' THEN q.namespace ELSE q.task END AS key, \
-       count(DISTINCT q.id) AS queues, ",
-    sums!(),
-    " FROM queen.retention_history h JOIN queen.queues q ON q.id = ANY (ARRAY[h.queue_id])",
-    history_filter!(),
-    "GROUP BY key ORDER BY sum(h.messages) DESC, key"
-);
-
 impl Store {
     /// Returns how much retention deleted per time bucket, oldest first. Buckets without a deletion are left out.
     pub async fn retention_buckets(&self, query: &HistoryQuery) -> StoreResult<Vec<(DateTime<Utc>, HistorySums)>> {
-        let rows = sqlx::query(BUCKETS)
-            .bind(query.from)
-            .bind(query.to)
-            .bind(&query.queue)
-            .bind(query.minutes)
-            .bind(query.tenant.0)
-            .fetch_all(&self.pool)
-            .timed("deletion history")
-            .await?;
-        let read = |row: &sqlx::postgres::PgRow| Ok((row.try_get("bucket")?, sums_of(row)?));
+        let rows = self.retention_sums(query, None).await?;
+        let read = |row: &PgRow| Ok((row.try_get("bucket")?, sums_of(row)?));
         rows.iter().map(read).collect::<Result<_, _>>().during("deletion history")
     }
 
@@ -106,17 +66,22 @@ impl Store {
             HistoryKey::Namespace => "namespace",
             HistoryKey::Task => "task",
         };
-        let rows = sqlx::query(KEYS)
+        let rows = self.retention_sums(query, Some(key)).await?;
+        let read = |row: &PgRow| Ok((row.try_get("key")?, row.try_get("queues")?, sums_of(row)?));
+        rows.iter().map(read).collect::<Result<_, _>>().during("deletion history")
+    }
+
+    async fn retention_sums(&self, query: &HistoryQuery, key: Option<&str>) -> StoreResult<Vec<PgRow>> {
+        sqlx::query(sql_file!("history"))
             .bind(query.from)
             .bind(query.to)
             .bind(&query.queue)
-            .bind(key)
+            .bind(query.minutes)
             .bind(query.tenant.0)
+            .bind(key)
             .fetch_all(&self.pool)
             .timed("deletion history")
-            .await?;
-        let read = |row: &sqlx::postgres::PgRow| Ok((row.try_get("key")?, row.try_get("queues")?, sums_of(row)?));
-        rows.iter().map(read).collect::<Result<_, _>>().during("deletion history")
+            .await
     }
 
     /// Deletes up to `rows_max` history rows that are older than `days`, and returns their number.
@@ -134,7 +99,7 @@ impl Store {
     }
 }
 
-fn sums_of(row: &sqlx::postgres::PgRow) -> Result<HistorySums, sqlx::Error> {
+fn sums_of(row: &PgRow) -> Result<HistorySums, sqlx::Error> {
     Ok(HistorySums {
         messages: [row.try_get("completed")?, row.try_get("aged")?, row.try_get("evicted")?],
         events: row.try_get("events")?,

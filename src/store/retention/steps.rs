@@ -17,7 +17,7 @@ use crate::store::catalog::positions::positions;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::retention::age_lists::{AgeList, Aged, DueQueue, Keys, LIST_MAX};
 use crate::store::retention::windows::{completed_seconds, max_wait_seconds, retention_seconds, window_seconds};
-use crate::store::statement::compact;
+use crate::store::statement::{compact, sql_file};
 
 /// The most stored bytes that one step deletes. Its last row may exceed the limit. Large rows are slow to delete, because
 /// they have many TOAST chunks.
@@ -74,31 +74,6 @@ const DUE_QUEUES: &str = "SELECT queue_id, (extract(epoch FROM check_at) * 10000
     FROM queen.retention_queues WHERE kind = $1 AND check_at <= statement_timestamp() \
       AND (SELECT fenced FROM queen.queues WHERE id = queue_id) IS NOT TRUE ORDER BY check_at LIMIT $2";
 
-/// Sets each queue's next retention check to the time when its oldest data can expire, which may be in the past. A
-/// queue without a retention period gets `infinity`, and the row of a deleted queue is removed. Locked rows are skipped
-/// to avoid deadlocks, so those queues are simply checked again.
-const RESCHEDULE: &str = concat!(
-    "WITH seen AS MATERIALIZED ( \
-       SELECT u.* FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::bigint[]) AS u (queue_id, token) OFFSET 0) u \
-       CROSS JOIN LATERAL (SELECT FROM queen.retention_queues WHERE queue_id = u.queue_id AND (kind = u.kind) IS TRUE FOR UPDATE SKIP LOCKED) r), \
-     gone AS (DELETE FROM queen.retention_queues r USING seen s WHERE r.queue_id = ANY (ARRAY[s.queue_id]) AND (r.kind = s.kind) IS TRUE \
-       AND (SELECT 1 FROM queen.queues q WHERE q.id = s.queue_id) IS NULL) \
-     UPDATE queen.retention_queues r SET check_at = coalesce(n.at, 'infinity') FROM ( \
-       SELECT s.queue_id, s.kind, s.token, CASE WHEN w.seconds IS NOT NULL THEN greatest( \
-           least(f.oldest_at, statement_timestamp()) + make_interval(secs => w.seconds), \
-           CASE WHEN f.oldest_at IS NULL OR f.oldest_at + make_interval(secs => w.seconds) > statement_timestamp() \
-             THEN statement_timestamp() + make_interval(secs => \
-               CASE WHEN q.max_wait_time_seconds > 0 THEN least($4, 2) ELSE $4 END) END) END AS at \
-       FROM seen s JOIN queen.queues q ON q.id = ANY (ARRAY[s.queue_id]) \
-       CROSS JOIN LATERAL (SELECT ",
-    window_seconds!("$1"),
-    " AS seconds) w \
-       LEFT JOIN LATERAL (SELECT a.oldest_at FROM queen.log_age_lists a WHERE a.kind = $1 AND a.queue_id = q.id \
-         ORDER BY a.oldest_at LIMIT 1) f ON true) n \
-     WHERE r.queue_id = ANY (ARRAY[n.queue_id]) AND (r.kind = n.kind) IS TRUE \
-       AND n.token = CASE WHEN isfinite(r.check_at) THEN (extract(epoch FROM r.check_at) * 1000000)::bigint END"
-);
-
 /// A subquery for the rows of partition `p`, each with the number of the first rule that deletes it. A row's age counts
 /// from its commit time, unless that comes from a wrong clock.
 const ROWS: &str = "(SELECT *, CASE WHEN created_at < p.completed_before AND base_offset + messages - 1 <= p.slowest THEN 1 \
@@ -153,7 +128,7 @@ impl Store {
     /// `interval` is capped at 2 seconds.
     pub async fn reschedule_queues(&self, what: Aged, queues: &[DueQueue], interval: Duration) -> StoreResult<()> {
         let (ids, tokens): (Vec<i32>, Vec<i64>) = queues.iter().map(|due| (due.queue.0, due.token)).unzip();
-        sqlx::query(RESCHEDULE)
+        sqlx::query(sql_file!("reschedule"))
             .bind(what.kind())
             .bind(ids)
             .bind(tokens)
