@@ -30,8 +30,8 @@ pub struct AgeScan {
     lists: Option<Lists>,
     /// The last row of `queen.log_age_lists` that [`AgeScan::pack_behind`] has read. Its next call continues there.
     packed: Option<(Aged, AgeList)>,
-    /// The number of partitions that retention has relisted since the last compaction of `queen.log_age_lists`. Every
-    /// `PAGE` partitions allow one page of that table to be compacted.
+    /// The number of partitions that retention has put into small lists since the last compaction. Every
+    /// `PAGE` partitions allow one page of `queen.log_age_lists` to be compacted.
     stepped: usize,
 }
 
@@ -78,8 +78,8 @@ impl AgeScan {
         Ok(page.len() as u64)
     }
 
-    /// Adds to the count of partitions that retention has relisted. The higher the count, the more rows of
-    /// `queen.log_age_lists` [`AgeScan::pack_behind`] may merge.
+    /// Adds to the count of partitions that retention has put into small lists. The higher the count, the more
+    /// rows of `queen.log_age_lists` [`AgeScan::pack_behind`] may merge.
     pub fn stepped_over(&mut self, partitions: usize) {
         self.stepped += partitions;
     }
@@ -92,8 +92,8 @@ impl AgeScan {
 
     /// Merges rows of `queen.log_age_lists` that have become small as retention deleted data.
     ///
-    /// This reads one page of rows for every `PAGE` partitions that retention has relisted. It does nothing while
-    /// [`AgeScan::page`] is loading the table.
+    /// This reads one page of rows for every `PAGE` partitions that retention has put into small lists. It does nothing
+    /// while [`AgeScan::page`] is loading the table.
     pub async fn pack_behind(&mut self, store: &Store) -> BrokerResult<()> {
         while self.stepped >= PAGE as usize && self.lists.as_ref().is_none_or(|lists| lists.all_read) {
             let page = store.page_lists(self.packed, PAGE).await?;

@@ -1,22 +1,22 @@
-//! Keeps a queue whose retention steps fail from stopping the retention of other queues.
+//! Keeps a queue whose retention slices fail from stopping the retention of other queues.
 //!
-//! PostgreSQL does not say which queue has made a step fail, so each of them gets its next step alone. A queue that fails
-//! alone is paused, and its steps get smaller until they succeed.
+//! PostgreSQL does not say which queue has made a slice fail, so each of them gets its next slice alone. A queue that fails
+//! alone is paused, and its slices get smaller until they succeed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use crate::ids::QueueId;
 
-/// A queue is paused for this multiple of the time that its failed step took from the other queues.
+/// A queue is paused for this multiple of the time that its failed slice took from the other queues.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A queue is forgotten this long after its pause, because it may have been deleted.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
-/// Each failure divides a step's rows by four, up to this many times.
+/// Each failure divides a slice's rows by four, up to this many times.
 const REDUCTIONS_MAX: u32 = 8;
 
-/// The queues of recently failed steps.
+/// The queues of recently failed slices.
 #[derive(Debug, Default)]
 pub(super) struct Failures(HashMap<QueueId, Suspect>);
 
@@ -56,7 +56,7 @@ impl Failures {
         self.0.iter().filter(|(_, suspect)| now < suspect.retry_at).map(|(queue, _)| *queue).collect()
     }
 
-    /// The most rows that the queue's next step may delete.
+    /// The most rows that the queue's next slice may delete.
     pub(super) fn rows_max(&self, queue: QueueId, usual: u32) -> u32 {
         self.0.get(&queue).map_or(usual, |suspect| (usual >> (2 * suspect.reductions)).max(1))
     }

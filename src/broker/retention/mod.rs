@@ -4,9 +4,8 @@
 //! the earliest time at which each queue can have expired data. `queen.log_age_lists` groups a queue's partitions by
 //! the age of their oldest data.
 //!
-//! Pushes wait while retention locks their partition, so data is deleted in short statements, called steps. Retention
-//! rests after each step, unless its lag has grown large (`pace.rs`). A crash loses only the step in progress.
-//! Deletions are recorded in `queen.retention_history`.
+//! Pushes wait while retention locks their partition, so a step deletes in short statements, called slices. Retention
+//! rests after each slice, unless its lag has grown large (`pace.rs`). Deletions are recorded in `queen.retention_history`.
 
 mod age_scan;
 mod failures;
@@ -32,8 +31,8 @@ use crate::config::{Config, RetentionConfig};
 use crate::ids::QueueId;
 use crate::metrics as names;
 use crate::store::Store;
-use crate::store::retention::age_lists::{AgeList, Aged};
-use crate::store::retention::steps::{RULES, Step};
+use crate::store::retention::age_lists::Aged;
+use crate::store::retention::steps::{Listed, RULES, Slice, Step};
 use crate::supervisor::count_pass;
 use age_scan::AgeScan;
 use failures::Failures;
@@ -53,10 +52,15 @@ const CYCLE_MAX: Duration = Duration::from_secs(1);
 const STANDBY: Duration = Duration::from_secs(3);
 /// The backoff after a failed retention pass.
 const AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// The maximum number of queues in one round of a sweep.
+/// The maximum number of queues in one step.
 const QUEUES_MAX: i64 = 256;
-/// The maximum number of partitions in one step.
-const STEP_PARTITIONS: usize = 256;
+/// The maximum number of partitions in one slice, which has them locked for some 10 µs each.
+const SLICE_PARTITIONS: usize = 500;
+/// A queue with this many partitions in one step gathers for a whole interval before its next, because a partition costs less
+/// in a large step.
+const GATHERING_PARTITIONS: usize = 2_000;
+/// New age lists with fewer partitions are worth merging.
+const SMALL_LIST: i32 = 4;
 /// Queues from which a sweep deletes this many rows on average are checked again in the next cycle, because the rows of a
 /// whole interval would be deleted in a burst.
 const BUSY_QUEUE_ROWS: i64 = 100;
@@ -99,24 +103,29 @@ struct Progress {
     /// Indexed by [`Aged`].
     backlogs: [Backlog; 2],
     cleanup_backlog: Backlog,
+    /// Whether hashes may be deleted in this cycle.
+    deletes_hashes: bool,
 }
 
-/// What the steps of one round of a sweep share.
+/// What the slices of one step share.
 struct Round<'a> {
     what: Aged,
+    with_hashes: bool,
     deadline: Instant,
     pace: Pace,
     failures: &'a Mutex<Failures>,
-    /// The queues that get no further step in this round.
+    /// The queues that get no further slice in this step.
     ended: Mutex<BTreeSet<QueueId>>,
 }
 
-/// What some steps have done, summed from their [`Step`] results.
+/// What some slices have done.
 #[derive(Default)]
 struct Totals {
     rows: i64,
-    checked: i64,
-    relisted: i64,
+    /// The number of partitions that were listed again in small lists.
+    scattered: usize,
+    /// The ids of the partitions that stay due.
+    unvisited: Vec<i64>,
 }
 
 impl Retention {
@@ -184,8 +193,9 @@ impl Retention {
         // `recheck_ages` could miss them.
         let may_pack = self.recheck_ages().await?;
         let mut has_backlog = !may_pack;
+        progress.deletes_hashes = Instant::now() >= hashes_at && self.store.prepare_to_delete_hashes().await?;
         for what in [Aged::Segments, Aged::Hashes] {
-            if what == Aged::Hashes && (Instant::now() < hashes_at || !self.store.prepare_to_delete_hashes().await?) {
+            if what == Aged::Hashes && !progress.deletes_hashes {
                 continue;
             }
             let remains = self.sweep(what, progress, stop).await?;
@@ -238,9 +248,9 @@ impl Retention {
         Ok(held)
     }
 
-    /// Deletes expired segments or deduplication hashes in rounds, for about [`CYCLE_MAX`]. Returns whether a backlog remains.
+    /// Deletes expired segments or deduplication hashes in steps, for about [`CYCLE_MAX`]. Returns whether a backlog remains.
     ///
-    /// Later rounds take only what was already due when the sweep began. Under constant traffic something has always
+    /// Later steps take only what was already due when the sweep began. Under constant traffic something has always
     /// just expired, and the sweep would otherwise continue forever in tiny steps.
     async fn sweep(&self, what: Aged, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<bool> {
         let (mut started, mut rows) = (None, 0);
@@ -258,87 +268,88 @@ impl Retention {
             if queues.is_empty() || elapsed >= CYCLE_MAX {
                 return Ok(!queues.is_empty());
             }
-            let due = self.store.due_lists(what, &queues, elapsed, self.config.due_max() as usize).await?;
+            let step = self.store.begin_step(what, &queues, elapsed, self.config.step_partitions()).await?;
             let lag = queues.iter().map(|due| due.overdue).max().unwrap_or_default();
             let limits = if what == Aged::Segments { pace::SEGMENTS } else { pace::LEFTOVERS };
             let pace = progress.backlogs[what as usize].pace(lag, &limits);
-            let round = Round { what, deadline: now + CYCLE_MAX, pace, failures, ended: Mutex::default() };
-            let (alone, together): (Vec<_>, Vec<_>) =
-                due.into_iter().partition(|list| failures.lock().goes_alone(list.queue));
-            let mut batches = in_steps(together, STEP_PARTITIONS);
-            batches.extend(alone.into_iter().map(|list| vec![list]));
-            let batches = batches.into_iter().map(|lists| self.delete(&round, lists));
+            let (with_hashes, deadline) = (progress.deletes_hashes, now + (CYCLE_MAX * 2).saturating_sub(elapsed));
+            let round = Round { what, with_hashes, deadline, pace, failures, ended: Mutex::default() };
+            let batches = in_batches(&step, &failures.lock());
+            let batches = batches.into_iter().map(|partitions| self.delete(&round, partitions));
             let mut batches = stream::iter(batches).buffer_unordered(usize::from(self.config.parallelism).max(1));
-            let mut checked = 0;
+            let mut unvisited = Vec::new();
             while let Some(totals) = batches.next().await {
                 let totals = totals?;
-                progress.scan.stepped_over(totals.relisted as usize);
+                progress.scan.stepped_over(totals.scattered);
                 rows += totals.rows;
-                checked += totals.checked;
+                unvisited.extend(totals.unvisited);
                 if stop.is_cancelled() || !self.renew_lease(&mut progress.held_until).await? {
                     return Ok(false);
                 }
             }
+            let has_advanced = unvisited.len() < step.partitions.len();
+            if has_advanced {
+                self.store.finish_step(what, &step, &unvisited).await?;
+            }
             let is_busy = rows >= BUSY_QUEUE_ROWS * queues.len() as i64;
             let interval = if is_busy { self.config.interval().min(CYCLE_MAX) } else { self.config.interval() };
-            self.store.reschedule_queues(what, &queues, interval).await?;
-            if checked == 0 {
+            let gathering = gathering_queues(&step);
+            self.store.reschedule_queues(what, &queues, interval, (&gathering, self.config.interval())).await?;
+            if !has_advanced {
                 return Ok(false);
             }
         }
     }
 
-    /// Runs steps until each partition in `lists` has been visited. After the round's deadline, each queue leads only one
-    /// more step, so that the backlog of one queue does not delay the others.
-    async fn delete(&self, round: &Round<'_>, mut lists: Vec<AgeList>) -> BrokerResult<Totals> {
+    /// Runs slices until each of the `partitions` has been reached. After the deadline, each queue leads only one more slice,
+    /// so that the backlog of one queue does not delay the others.
+    async fn delete(&self, round: &Round<'_>, mut partitions: Vec<Listed>) -> BrokerResult<Totals> {
         let mut totals = Totals::default();
         loop {
-            lists.retain(|list| !round.ended.lock().contains(&list.queue));
-            let Some(first) = lists.first().map(|list| list.queue) else { return Ok(totals) };
+            let ended = partitions.extract_if(.., |(queue, _)| round.ended.lock().contains(&*queue));
+            totals.unvisited.extend(ended.map(|(_, partition)| partition.0));
+            let Some(&(first, _)) = partitions.first() else { return Ok(totals) };
             self.store.limit_wal().await;
             let rows_max = round.failures.lock().rows_max(first, self.config.batch_size);
             let started = Instant::now();
-            let step = match self.store.delete_aged(round.what, &lists, rows_max).await {
-                Ok(step) => step,
+            let slice = match self.store.delete_slice(round.what, &partitions, rows_max, round.with_hashes).await {
+                Ok(slice) => slice,
                 // An outage or a full disk is not the fault of a queue.
                 Err(error) if error.may_succeed_later() && !error.is_timeout() => return Err(error.into()),
                 Err(error) => {
-                    let queues: BTreeSet<QueueId> = lists.iter().map(|list| list.queue).collect();
+                    let queues: BTreeSet<QueueId> = partitions.iter().map(|(queue, _)| *queue).collect();
                     tracing::warn!(%error, ?queues, "a retention step failed; retrying each of its queues separately");
                     round.failures.lock().failed(&queues, started.elapsed());
                     round.ended.lock().extend(queues);
-                    return Ok(totals);
+                    continue;
                 }
             };
             round.failures.lock().succeeded(first);
             histogram!(names::RETENTION_STEP_SECONDS).record(started.elapsed().as_secs_f64());
-            self.record(round.what, &step);
-            totals.rows += step.rows.iter().sum::<i64>();
-            totals.checked += step.checked;
-            totals.relisted += step.relisted;
-            lists.retain(|list| step.unfinished.contains(&list.id));
+            self.record(&slice);
+            totals.rows += slice.segments.iter().sum::<i64>().max(slice.hash_rows);
+            totals.scattered += slice.list_sizes.iter().filter(|size| **size < SMALL_LIST).sum::<i32>() as usize;
+            totals.unvisited.extend_from_slice(&slice.skipped);
+            partitions.drain(..slice.reached.min(partitions.len()));
             if started >= round.deadline {
                 round.ended.lock().insert(first);
             }
             // Consumers must not receive messages that have waited too long, so their eviction is always urgent.
-            if !step.has_evicted() {
-                round.pace.rest_after(step.duration()).await;
+            if !slice.has_evicted() {
+                round.pace.rest_after(slice.duration()).await;
             }
         }
     }
 
-    fn record(&self, what: Aged, step: &Step) {
-        if what == Aged::Hashes {
-            counter!(names::RETENTION_HASH_ROWS).increment(step.rows.iter().sum::<i64>().unsigned_abs());
-            return;
-        }
-        for (rule, (segments, messages)) in RULES.iter().zip(step.rows.into_iter().zip(step.messages)) {
+    fn record(&self, slice: &Slice) {
+        counter!(names::RETENTION_HASH_ROWS).increment(slice.hash_rows.unsigned_abs());
+        for (rule, (segments, messages)) in RULES.iter().zip(slice.segments.into_iter().zip(slice.messages)) {
             counter!(names::RETENTION_SEGMENTS, "rule" => *rule).increment(segments.unsigned_abs());
             counter!(names::RETENTION_MESSAGES, "rule" => *rule).increment(messages.unsigned_abs());
         }
-        step.queues.iter().for_each(|queue| self.activity.touched(QueueId(*queue)));
+        slice.queues.iter().for_each(|queue| self.activity.touched(QueueId(*queue)));
         let mut unread: BTreeMap<QueueId, Vec<_>> = BTreeMap::new();
-        step.unread().for_each(|(queue, partition)| unread.entry(queue).or_default().push(partition));
+        slice.unread().for_each(|(queue, partition)| unread.entry(queue).or_default().push(partition));
         unread.iter().for_each(|(queue, partitions)| self.announcer.expired(*queue, partitions));
     }
 
@@ -367,22 +378,16 @@ impl Retention {
     }
 }
 
-/// Groups `lists` into batches, each with at most `partitions_max` partitions in total. A list that alone exceeds this
-/// limit forms its own batch.
-fn in_steps(lists: Vec<AgeList>, partitions_max: usize) -> Vec<Vec<AgeList>> {
-    let mut steps: Vec<Vec<AgeList>> = Vec::new();
-    let mut remaining = 0;
-    for list in lists {
-        match steps.last_mut() {
-            Some(step) if list.partitions <= remaining => {
-                remaining -= list.partitions;
-                step.push(list);
-            }
-            _ => {
-                remaining = partitions_max.saturating_sub(list.partitions);
-                steps.push(vec![list]);
-            }
-        }
-    }
-    steps
+/// Divides the partitions of a step into batches that one slice can visit. A queue that has failed shares none.
+fn in_batches(step: &Step, failures: &Failures) -> Vec<Vec<Listed>> {
+    let (alone, together): (Vec<Listed>, Vec<Listed>) =
+        step.partitions.iter().copied().partition(|(queue, _)| failures.goes_alone(*queue));
+    let alone = alone.chunk_by(|one, next| one.0 == next.0).flat_map(|of_queue| of_queue.chunks(SLICE_PARTITIONS));
+    together.chunks(SLICE_PARTITIONS).chain(alone).map(<[Listed]>::to_vec).collect()
+}
+
+fn gathering_queues(step: &Step) -> Vec<QueueId> {
+    let mut counts: BTreeMap<QueueId, usize> = BTreeMap::new();
+    step.partitions.iter().for_each(|(queue, _)| *counts.entry(*queue).or_default() += 1);
+    counts.into_iter().filter(|(_, count)| *count >= GATHERING_PARTITIONS).map(|(queue, _)| queue).collect()
 }

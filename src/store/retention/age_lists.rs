@@ -1,18 +1,18 @@
 //! Age lists let retention find expired data without scanning all partitions. Each is a row of `queen.log_age_lists`
 //! that names partitions of one queue whose oldest data has about the same age (`docs/internals/decisions/storage.md`).
 //!
-//! Every non-empty partition is in at least one list. Pushes and retention maintain this while they hold the
-//! partition's lock. A list never gains members after it is inserted. Lists are always locked with `SKIP LOCKED`, so
-//! they are not part of the lock order.
+//! Every non-empty partition is in at least one list. Only `keepLastMessage` makes an exception, for a partition
+//! that holds nothing else. Pushes and retention maintain this while they hold the partition's lock. A list never
+//! gains members after it is inserted. Lists are always locked with `SKIP LOCKED`, so they are not part of the lock
+//! order.
 
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 
 use crate::ids::QueueId;
+use crate::store::Connection;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::statement::sql_file;
-use crate::store::{Connection, Store};
 
 /// The maximum number of partition ids in one row of `queen.log_age_lists`. Larger rows would save little space, and
 /// retention must rewrite a row whenever it processes only some of its partitions.
@@ -85,37 +85,6 @@ macro_rules! listed_partitions {
             ") p "
         )
     };
-}
-
-impl Store {
-    /// Finds the sets of partitions in these queues that have been due for at least `overdue`, oldest first.
-    pub async fn due_lists(
-        &self,
-        what: Aged,
-        queues: &[DueQueue],
-        overdue: Duration,
-        partitions_max: usize,
-    ) -> StoreResult<Vec<AgeList>> {
-        let ids: Vec<i32> = queues.iter().map(|due| due.queue.0).collect();
-        // Divide the partition limit among the queues, so that one queue cannot starve the others.
-        let share = (partitions_max / ids.len().max(1)).max(64);
-        let mut lists: Vec<AgeList> = sqlx::query_as(sql_file!("due_lists"))
-            .bind(what.kind())
-            .bind(ids)
-            .bind(share as i64)
-            .bind(partitions_max as i64)
-            .bind(overdue.as_secs_f64())
-            .fetch_all(&self.claims)
-            .timed("taking lists")
-            .await?;
-        let mut left = partitions_max;
-        lists.retain(|list| {
-            let has_room = left > 0;
-            left = left.saturating_sub(list.partitions);
-            has_room
-        });
-        Ok(lists)
-    }
 }
 
 /// Selects one row for each partition in `$1` that has no segments (kind 0), and one for each that has no hashes (kind

@@ -1,7 +1,7 @@
 //! Keeps the proof of a commit for as long as a spool may hold the same message.
 //!
 //! A broker spools a push whose commit had an unknown outcome, and later looks for the message's hash. While that broker
-//! is absent, `queen.trim_partitions` moves expired hashes to `queen.spool_hashes` instead of deleting them. It moves
+//! is absent, `queen.trim_log` moves expired hashes to `queen.spool_hashes` instead of deleting them. It moves
 //! only those from before the broker's last contact, so the table does not grow with the length of the absence.
 
 use crate::store::Store;

@@ -30,21 +30,4 @@ macro_rules! max_wait_seconds {
         "CASE WHEN q.max_wait_time_seconds > 0 THEN q.max_wait_time_seconds::float8 END"
     };
 }
-/// SQL for the age in seconds that data of queue `q` must reach before it can be deleted. `$kind` is 0 for segments,
-/// and 1 for deduplication hashes.
-macro_rules! window_seconds {
-    ($kind:literal) => {
-        concat!(
-            "CASE ",
-            $kind,
-            " WHEN 0 THEN least(",
-            $crate::store::retention::windows::retention_seconds!(),
-            ", ",
-            $crate::store::retention::windows::completed_seconds!(),
-            ", ",
-            $crate::store::retention::windows::max_wait_seconds!(),
-            ") ELSE greatest(q.dedup_window_seconds, q.completed_retention_seconds, 900)::float8 END"
-        )
-    };
-}
-pub(in crate::store) use {completed_seconds, held, max_wait_seconds, retention_seconds, window_seconds};
+pub(in crate::store) use {completed_seconds, held, max_wait_seconds, retention_seconds};

@@ -42,7 +42,7 @@ async fn retention_reads_the_groups_before_it_locks_partitions() {
     let mut gate = db.pool.begin().await.unwrap();
     sqlx::query("SELECT pg_advisory_xact_lock(7)").execute(&mut *gate).await.unwrap();
     let broker = Broker::tuned(&db.url, without_statistics).await;
-    eventually(PATIENCE, async || db.lock_waits("WITH RECURSIVE taken%").await > 0).await;
+    eventually(PATIENCE, async || db.lock_waits("WITH visits%").await > 0).await;
     db.execute("SELECT FROM queen.log_partitions FOR NO KEY UPDATE NOWAIT").await;
     gate.rollback().await.unwrap();
     wait_for(&db, "SELECT count(*) = 0 FROM queen.log_segments").await;

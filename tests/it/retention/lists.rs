@@ -2,6 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use regent::config::Config;
 use serde_json::{Value, json};
 
 use super::{history, pass, segments, starts_at, swept};
@@ -294,7 +295,8 @@ async fn a_look_for_work_reads_no_list_that_is_not_due() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_of_scattered_ages_are_packed_behind_the_steps() {
     const LANES: usize = 1_100;
-    let broker = TestBroker::sweeping(Road::Fused).await;
+    let small_slices = |config: &mut Config| (config.retention.interval_ms, config.retention.batch_size) = (40, 10);
+    let broker = TestBroker::tuned(Road::Fused, small_slices).await;
     broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
     broker.db.walked().await;
     let mut serial = 0;

@@ -37,10 +37,10 @@ async fn a_locked_queue_stays_due_and_the_others_are_rescheduled() {
     let due = store.due_queues(Aged::Segments, 100).await.unwrap();
     assert_eq!(due.len(), QUEUES);
     let holder = lock_one_row(&db).await;
-    store.reschedule_queues(Aged::Segments, &due, Duration::from_secs(60)).await.unwrap();
+    store.reschedule_queues(Aged::Segments, &due, Duration::from_secs(60), (&[], Duration::ZERO)).await.unwrap();
     assert_eq!(store.due_queues(Aged::Segments, 100).await.unwrap().len(), 1);
     holder.rollback().await.unwrap();
-    store.reschedule_queues(Aged::Segments, &due, Duration::from_secs(60)).await.unwrap();
+    store.reschedule_queues(Aged::Segments, &due, Duration::from_secs(60), (&[], Duration::ZERO)).await.unwrap();
     assert_eq!(store.due_queues(Aged::Segments, 100).await.unwrap(), []);
     store.close().await;
 }

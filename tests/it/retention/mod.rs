@@ -11,7 +11,7 @@ mod options;
 mod readers;
 mod report;
 mod rules;
-mod steps;
+pub mod steps;
 mod upgrade;
 
 use std::time::Duration;

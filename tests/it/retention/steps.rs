@@ -1,8 +1,8 @@
 //! Cleanup shares its statements among partitions and queues, and has no fixed rate.
 
 use regent::store::Store;
-use regent::store::retention::age_lists::{AgeList, Aged};
-use regent::store::retention::steps::Step;
+use regent::store::retention::age_lists::Aged;
+use regent::store::retention::steps::{Slice, Step};
 use serde_json::json;
 
 use super::{history, segments, starts_at};
@@ -23,10 +23,15 @@ async fn expired(queues: &[&str], partitions: usize, rows: usize) -> Database {
     db
 }
 
-async fn step(db: &Database, store: &Store, what: Aged, rows_max: u32) -> Step {
+/// Runs a step over all lists, whether or not they are due, and ends it after its first slice.
+pub async fn step(db: &Database, store: &Store, what: Aged, rows_max: u32) -> Slice {
     let sql = "SELECT *, cardinality(partition_ids) AS partitions FROM queen.log_age_lists WHERE kind = $1 ORDER BY id";
-    let lists: Vec<AgeList> = sqlx::query_as(sql).bind(what as i16).fetch_all(&db.pool).await.unwrap();
-    store.delete_aged(what, &lists, rows_max).await.unwrap()
+    let step = Step::new(sqlx::query_as(sql).bind(what as i16).fetch_all(&db.pool).await.unwrap());
+    let slice = store.delete_slice(what, &step.partitions, rows_max, true).await.unwrap();
+    let mut unvisited = slice.skipped.clone();
+    unvisited.extend(step.partitions[slice.reached..].iter().map(|(_, partition)| partition.0));
+    store.finish_step(what, &step, &unvisited).await.unwrap();
+    slice
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,12 +79,15 @@ async fn a_step_stops_at_its_limit_and_counts_a_partition_that_is_listed_twice_o
     let db = expired(&["q"], 10, 3).await;
     db.add_age_lists("SELECT kind, queue_id, oldest_at, partition_ids FROM queen.log_age_lists").await;
     let store = db.store().await;
-    // Hashes count under the first rule, because messages in progress hold them back.
-    for (what, rule) in [(Aged::Segments, [0, 1, 0]), (Aged::Hashes, [1, 0, 0])] {
-        let first = step(&db, &store, what, 7).await;
-        assert_eq!((first.rows, first.checked, first.relisted), (rule.map(|share| share * 7), 3, 1));
-        let rest = step(&db, &store, what, 1_000).await;
-        assert_eq!((rest.rows, rest.relisted, rest.unfinished.len()), (rule.map(|share| share * 23), 0, 0));
+    // The first slices are too small for a partition, and for a third one. No hash has left its deduplication window.
+    db.execute("UPDATE queen.queues SET dedup_window_seconds = 20000").await;
+    for what in [Aged::Segments, Aged::Hashes] {
+        for (rows_max, expected) in [(2, (2, 1, 1)), (6, (6, 2, 0)), (1_000, (22, 8, 0))] {
+            let slice = step(&db, &store, what, rows_max).await;
+            let relisted: i32 = slice.list_sizes.iter().sum();
+            assert_eq!((slice.segments[1] + slice.hash_rows, slice.reached, relisted), expected, "{what:?}");
+        }
+        db.execute("UPDATE queen.queues SET dedup_window_seconds = 1").await;
     }
     let rows = db.row_counts().await;
     assert_eq!([rows["log_segments"], rows["log_txns"], rows["log_age_lists"]], [0; 3]);
@@ -110,8 +118,8 @@ async fn a_step_deletes_few_large_segments() {
     let db = expired(&["q"], 3, 1).await;
     db.execute("UPDATE queen.log_segments SET frames = repeat('x', 3000000)::bytea").await;
     let store = db.store().await;
-    assert_eq!(step(&db, &store, Aged::Segments, 1_000).await.rows, [0, 2, 0]);
-    assert_eq!(step(&db, &store, Aged::Segments, 1_000).await.rows, [0, 1, 0]);
+    assert_eq!(step(&db, &store, Aged::Segments, 1_000).await.segments, [0, 2, 0]);
+    assert_eq!(step(&db, &store, Aged::Segments, 1_000).await.segments, [0, 1, 0]);
     store.close().await;
 }
 
@@ -127,14 +135,14 @@ async fn a_step_waits_for_a_busy_partition_and_sees_what_changed_meanwhile() {
         INSERT INTO queen.log_segments SELECT partition_id, 1, now(), writer, 1, payload_bytes, frames FROM queen.log_segments";
     sqlx::raw_sql(change).execute(&mut *holder).await.unwrap();
     let release = async {
-        eventually(PATIENCE, async || db.lock_waits("WITH RECURSIVE taken%").await > 0).await;
+        eventually(PATIENCE, async || db.lock_waits("WITH visits%").await > 0).await;
         holder.commit().await.unwrap();
     };
-    let delete = eventually(PATIENCE, async || step(&db, &store, Aged::Segments, 10).await.checked == 1);
+    let delete = eventually(PATIENCE, async || step(&db, &store, Aged::Segments, 10).await.skipped.is_empty());
     tokio::join!(release, delete);
     assert_eq!(segments(&db).await, [1]);
     db.age(10_000).await;
-    assert_eq!(step(&db, &store, Aged::Segments, 10).await.rows, [0, 1, 0]);
+    assert_eq!(step(&db, &store, Aged::Segments, 10).await.segments, [0, 1, 0]);
     store.close().await;
 }
 
@@ -215,7 +223,7 @@ async fn unread_partitions_of_a_very_wide_queue_are_checked_less_often() {
     db.execute("UPDATE queen.stats SET partitions = 10000000 FROM queen.queues WHERE id = queue_id AND name = 'wide'")
         .await;
     let store = db.store().await;
-    assert_eq!(step(&db, &store, Aged::Segments, 100).await.relisted, 2);
+    assert_eq!(step(&db, &store, Aged::Segments, 100).await.list_sizes, [1, 1]);
     store.close().await;
     let hours = "SELECT round(date_part('epoch', oldest_at - now()) / 3600)::int FROM queen.log_age_lists WHERE kind = 0 ORDER BY queue_id";
     assert_eq!(sqlx::query_scalar::<_, i32>(hours).fetch_all(&db.pool).await.unwrap(), [1, 10]);

@@ -6,7 +6,7 @@ use regent::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use regent::store::Store;
 use regent::store::cursors::acks::extensions::Extension;
 use regent::store::messages::partition_pages::Unscanned;
-use regent::store::retention::age_lists::{AgeList, Aged};
+use regent::store::retention::age_lists::Aged;
 use regent::store::statistics::sizes::SizeScan;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
@@ -90,13 +90,9 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     for ack in ["SELECT queen.ack($1::text, 'a')", "SELECT queen.ack($1::text)"] {
         sqlx::query(ack).bind(&lease).execute(&db.pool).await.unwrap();
     }
-    let mut deleted = Vec::new();
-    for (kind, what) in [(0, Aged::Segments), (1, Aged::Hashes)] {
-        let lists = "SELECT *, cardinality(partition_ids) AS partitions FROM queen.log_age_lists WHERE kind = $1";
-        let lists: Vec<AgeList> = sqlx::query_as(lists).bind(kind).fetch_all(&db.pool).await.unwrap();
-        deleted.push(store.delete_aged(what, &lists, 100).await.unwrap().rows.iter().sum::<i64>());
-    }
-    assert_eq!(deleted, [2, 2]);
+    let segments = crate::retention::steps::step(&db, &store, Aged::Segments, 100).await;
+    let hashes = crate::retention::steps::step(&db, &store, Aged::Hashes, 100).await;
+    assert_eq!([segments.segments.iter().sum::<i64>(), segments.hash_rows + hashes.hash_rows], [2, 2]);
     store.close().await;
     let read = entries_read(&db, HOT_INDEXES).await - before;
     assert!((20..100).contains(&read), "{read} index entries read");
