@@ -11,8 +11,6 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 
 use crate::ids::QueueId;
-use crate::store::Connection;
-use crate::store::error::{StoreResult, Timed};
 
 /// The maximum number of partition ids in one row of `queen.log_age_lists`. Larger rows would save little space, and
 /// retention must rewrite a row whenever it processes only some of its partitions.
@@ -73,54 +71,4 @@ impl<'a> FromIterator<&'a AgeList> for Keys {
         let (queues, oldest_at, ids) = lists.into_iter().map(|list| (list.queue.0, list.oldest_at, list.id)).collect();
         Keys { queues, oldest_at, ids }
     }
-}
-
-/// An SQL `FROM` clause that reads the partitions with the ids in `$1`. Its alias is `p`, and `p.place` is the `ctid`.
-macro_rules! listed_partitions {
-    () => {
-        concat!(
-            " (SELECT DISTINCT unnest($1::bigint[]) AS id ORDER BY 1) ids \
-             CROSS JOIN LATERAL (SELECT ctid AS place, * FROM queen.log_partitions WHERE",
-            $crate::store::newest!("id", "ids.id"),
-            ") p "
-        )
-    };
-}
-
-/// Selects one row for each partition in `$1` that has no segments (kind 0), and one for each that has no hashes (kind
-/// 1). The rows hold the values to insert into `queen.log_age_lists`.
-macro_rules! of_empty {
-    ($columns:literal) => {
-        concat!(
-            "SELECT k.kind, p.queue_id, statement_timestamp() AS at, ",
-            $columns,
-            " FROM",
-            listed_partitions!(),
-            "JOIN (VALUES (0), (1)) AS k (kind) \
-               ON p.last_offset < CASE k.kind WHEN 0 THEN p.log_start ELSE p.txns_start END"
-        )
-    };
-}
-
-/// Registers empty partitions in `queen.log_age_lists`, so that retention will find the messages that are about to be
-/// stored in them. The caller must have locked the partitions.
-pub(in crate::store) async fn list_empty(tx: &mut Connection, partitions: &[i64]) -> StoreResult<()> {
-    // For a single partition, grouping would cost time and save no rows.
-    let query = match partitions {
-        [_] => sqlx::query(concat!(
-            "INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) ",
-            of_empty!("ARRAY[p.id]")
-        ))
-        .bind(partitions),
-        _ => sqlx::query(concat!(
-            "INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) \
-             SELECT e.kind, e.queue_id, min(e.at), array_agg(e.id) FROM (",
-            of_empty!("p.id, (row_number() OVER (PARTITION BY k.kind, p.queue_id ORDER BY p.id) - 1) / $2 AS nth"),
-            ") e GROUP BY e.kind, e.queue_id, e.nth"
-        ))
-        .bind(partitions)
-        .bind(LIST_MAX as i64),
-    };
-    query.execute(tx).timed("listing for retention").await?;
-    Ok(())
 }
