@@ -218,6 +218,7 @@ fn rendering(c: &mut Criterion, rig: &Rig) {
         lease_seconds: Some(60),
         subscription: Subscription { mode: Some("all".into()), ..Subscription::default() },
         conflation: None,
+        filter: None,
         wants_details: false,
         fallback_deliveries_max: 0,
         low_priority_batch: None,
@@ -260,7 +261,7 @@ fn ack_flushes(c: &mut Criterion, rig: &Rig) {
     let (queue, partitions) = rig.queue("acked", *ROWS.iter().max().unwrap());
     let (group, mut leasing) = rig.runtime.block_on(async {
         let wanted = Registration { start: StartAt::Beginning, conflation: Some(false) };
-        let group = rig.store.register_groups(&[queue], "billing", wanted).await.unwrap()[0].1.id;
+        let group = rig.store.register_groups(&[queue], "billing", wanted, None).await.unwrap()[0].1.row.id;
         let unmet: Vec<_> = partitions.iter().map(|id| (group, *id)).collect();
         rig.store.seed_cursors(&unmet, SeedWait::Long).await.unwrap();
         (group, PgConnection::connect(rig.postgres.url()).await.unwrap())

@@ -128,6 +128,7 @@ metrics! {
     POPS = Counter "regent_pops_total" ["scope" POP_SCOPES, "result" POP_RESULTS], "Pops by scope and result.";
     POP_DELIVERIES = Counter "regent_pop_deliveries_total" ["attempt" ATTEMPTS], "Delivered messages, split into first deliveries, redeliveries, and those after a delay that the handler asked for. A batch counts as its first message does.";
     POP_STUCK_DELIVERIES = Counter "regent_pop_stuck_deliveries_total", "Batches that were delivered more often than the queue's retryLimit explains, while their cursor did not move. Counting starts with the 5th delivery of a batch at the earliest, and with the 25th at the latest.";
+    POP_FILTERED = Counter "regent_pop_filtered_messages_total", "Messages that were not delivered to a consumer group, because they do not match its filter.";
     POP_DELIVERY_AGE = Histogram(AGE_SECONDS) "regent_pop_delivery_age_seconds", "Age of the oldest message in each delivered batch. Clock skew between broker and database affects the value.";
     POP_CLAIM_SECONDS = Histogram(SECONDS) "regent_pop_claim_seconds", "Time that a pop takes to claim partitions, including queueing and the creation of cursors.";
     POP_CLAIM_WAIT_SECONDS = Histogram(SECONDS) "regent_pop_claim_wait_seconds", "Time that an autoAck pop waited for room in the queue of acks. Pops that did not wait are not recorded.";

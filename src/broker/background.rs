@@ -163,6 +163,8 @@ impl Broker {
         workers(supervisor, "setback_reads", &deliverer.setbacks);
         workers(supervisor, "follow_up_checks", &deliverer.follow_up_checks);
         workers(supervisor, "hidden_reads", &deliverer.skipping.hidden_reads);
+        workers(supervisor, "filter_statements", &deliverer.filtering.trims);
+        workers(supervisor, "filter_statements", &deliverer.filtering.finishes);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", deliverer.reads.shared());
         workers(supervisor, "hash_searches", &self.transactions.hash_searches);

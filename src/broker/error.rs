@@ -16,6 +16,9 @@ pub enum BrokerError {
     /// The present state does not allow the change (409).
     #[error("{0}")]
     Conflict(String),
+    /// A consumer has another filter than its group (409). `stored` is the group's.
+    #[error("{text}")]
+    FilterMismatch { text: String, stored: Option<Box<serde_json::Value>> },
     /// A message was not found, but it may exist where the broker has not searched (404). The text says where.
     #[error("{0}")]
     SearchIncomplete(&'static str),

@@ -49,8 +49,8 @@ use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::message::Outbox;
 use crate::broker::notify::peers::Peers;
 use crate::broker::pop::{
-    Allowances, ClaimFusion, Deliverer, Discovery, FollowUpChecks, Leaser, PartitionLookups, PopPath, SetbackReads,
-    Skipping, Takes,
+    Allowances, ClaimFusion, Deliverer, Discovery, Filtering, FollowUpChecks, Leaser, PartitionLookups, PopPath,
+    SetbackReads, Skipping, Takes,
 };
 use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
@@ -287,6 +287,7 @@ impl Broker {
             setbacks: SetbackReads::over(&store, config.pop.pop_workers, waiting_max),
             follow_up_checks: FollowUpChecks::over(&store, config.pop.pop_workers, waiting_max),
             skipping: skipping.clone(),
+            filtering: Filtering::new(&store, &activity, config.pop.pop_workers, waiting_max),
             lease_returns: lease_returns.clone(),
             unordered: unordered.clone(),
         };

@@ -110,6 +110,10 @@ impl IntoResponse for ApiError {
         count(kind(&error));
         match &error {
             BrokerError::Conflict(text) => envelope(StatusCode::CONFLICT, text),
+            BrokerError::FilterMismatch { text, stored } => {
+                let body = serde_json::json!({"error": text, "code": "filter_mismatch", "where": stored});
+                (StatusCode::CONFLICT, Json(body)).into_response()
+            }
             BrokerError::SearchIncomplete(why) => coded(StatusCode::NOT_FOUND, why, "search_incomplete"),
             BrokerError::Invalid(text) => envelope(StatusCode::BAD_REQUEST, text),
             BrokerError::Overloaded { retry_after_seconds, .. } => rate_limited(&error, None, *retry_after_seconds),
@@ -182,6 +186,7 @@ pub(super) fn count(kind: &'static str) {
 pub(super) fn kind(error: &BrokerError) -> &'static str {
     match error {
         BrokerError::Conflict(_)
+        | BrokerError::FilterMismatch { .. }
         | BrokerError::Invalid(_)
         | BrokerError::SearchIncomplete(_)
         | BrokerError::BodyIncomplete => "bad_request",

@@ -2,6 +2,7 @@
 
 mod parameters;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::{Path, RawQuery};
@@ -18,9 +19,11 @@ use crate::broker::Broker;
 use crate::broker::ack::retries::AskedLimit;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::autopilot::Chosen;
+use crate::broker::catalog::filter::{Filter, FilterError};
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::catalog::options::DELIVERIES_MAX;
 use crate::broker::concurrency::long_work;
+use crate::broker::error::BrokerError;
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::Frame;
 use crate::broker::pop::delivery::{Delivered, Run, response_bytes};
@@ -287,6 +290,7 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
             from: query.text("subscriptionFrom").map(str::to_owned),
         },
         conflation,
+        filter: filter_of(query, conflation)?,
         wants_details: query.boolean("details")?.unwrap_or(false),
         fallback_deliveries_max: deliveries_max("fallbackMaxDeliveries", query.integer("fallbackMaxDeliveries")?)?
             .unwrap_or(0),
@@ -303,6 +307,13 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
             bytes_max: bytes_max(query)?,
         },
     })
+}
+
+fn filter_of(query: &Query, conflation: Option<bool>) -> Result<Option<Arc<Filter>>, BrokerError> {
+    match query.text("where").map(Filter::parse).transpose()?.flatten() {
+        Some(_) if conflation == Some(true) => Err(FilterError::Conflation.into()),
+        filter => Ok(filter.map(Arc::new)),
+    }
 }
 
 fn bytes_max(query: &Query) -> ApiResult<Option<usize>> {
@@ -399,6 +410,9 @@ pub fn render(
         }
         if let Some(higher) = delivery.and_then(|delivery| delivery.higher_priority) {
             json::integer_after(&mut out, b",\"higherPriority\":", i64::from(higher));
+        }
+        if delivered.iter().any(|part| part.span.filter.is_some()) {
+            out.extend_from_slice(b",\"filtered\":true");
         }
         if delivered.iter().all(|part| part.acks_may_wait) {
             out.extend_from_slice(b",\"acksMayWait\":true");

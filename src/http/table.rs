@@ -30,6 +30,7 @@ static ROUTES: &[&[Route]] = &[
     queues::ROUTES,
     groups::ROUTES,
     pauses::ROUTES,
+    crate::http::admin::filters::ROUTES,
     jobs::ROUTES,
     dead_letters::ROUTES,
     letter_jobs::ROUTES,

@@ -161,7 +161,9 @@ fn error_response(error: &BrokerError) -> Response {
         BrokerError::Fenced(fence) => return super::error::fenced(*fence),
         BrokerError::BodyIncomplete => (StatusCode::TOO_MANY_REQUESTS, Some(1)),
         BrokerError::Invalid(text) => return failure(StatusCode::BAD_REQUEST, "bad_request", text),
-        BrokerError::Conflict(text) => return failure(StatusCode::CONFLICT, "bad_request", text),
+        BrokerError::Conflict(text) | BrokerError::FilterMismatch { text, .. } => {
+            return failure(StatusCode::CONFLICT, "bad_request", text);
+        }
         BrokerError::Failed(_) | BrokerError::SearchIncomplete(_) => (StatusCode::OK, None),
         BrokerError::NoDatabase(_)
         | BrokerError::NotConnectedYet

@@ -153,6 +153,11 @@ class Tour:
             self.call("POST", f"{group}/queues/orders/seek", body)
             self.call("POST", f"{group}/queues/orders/partitions/eu/seek", body)
             self.call("POST", f"{group}/queues/none/seek", body, 404)
+        self.call("PUT", f"{group}/queues/orders/filter", {"where": {"type": ["paid", "shipped.*"], "region": "eu"}})
+        self.call("GET", "pop/queue/orders?consumerGroup=fast&strictConflation=true", None, 409)
+        self.call("GET", "consumer-groups")
+        self.call("PUT", f"{group}/queues/orders/filter", {"where": None})
+        self.call("PUT", f"{group}/queues/none/filter", {"where": None}, 404)
         for action in ("pause", "resume"):
             self.call("POST", f"{group}/queues/orders/{action}")
             self.call("POST", f"{group}/queues/none/{action}", None, 404)

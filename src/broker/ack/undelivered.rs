@@ -109,6 +109,12 @@ impl Undelivered {
         self.leases.append(&mut other.leases);
     }
 
+    /// Stops guarding all other leases, because they have ended.
+    pub fn keep_only(&mut self, leases: impl Iterator<Item = Lease>) {
+        let kept: HashSet<Lease> = leases.collect();
+        self.leases.retain(|lease| kept.contains(lease));
+    }
+
     /// Disarms the guard, because the client has received the messages or may have.
     pub fn sent(mut self) {
         self.leases.clear();

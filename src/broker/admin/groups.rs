@@ -1,4 +1,4 @@
-//! Administrative operations on consumer groups: seeking, pausing a partition, deleting, and changing the subscription time.
+//! Administrative operations on consumer groups: seeking, pausing a partition, changing the filter, deleting, and changing the subscription time.
 //!
 //! Each operation changes PostgreSQL first, and then tells all brokers to discard their cached state of the group. A
 //! missed notification only causes a delay. PostgreSQL rejects acks of stale leases and pops of deleted groups, and
@@ -7,6 +7,7 @@
 use chrono::{DateTime, Utc};
 
 use crate::broker::admin::group_use::{GroupUse, Reports, UseCheck};
+use crate::broker::catalog::filter::{Filter, FilterError};
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::catalog::{removal, staged_wait};
 use crate::broker::concurrency::detached::run_to_completion;
@@ -133,6 +134,41 @@ impl GroupAdmin {
                 admin.peers.cursor_moved(queue, group, partition);
             }
             Ok(pause?.map_or(Switched::NoPartition, done))
+        })
+        .await
+    }
+
+    /// Sets or removes the group's filter, and returns whether that changed it. Returns `None` if the queue has no such group.
+    ///
+    /// Leases keep their messages. Forgetting the group wakes its waiting pops, which then compare their filters again.
+    pub async fn set_filter(
+        &self,
+        group: &str,
+        queue: QueueName<&str>,
+        filter: Option<&Filter>,
+    ) -> BrokerResult<Option<bool>> {
+        let (admin, group, queue) = (self.clone(), group.to_owned(), queue.to_owned());
+        let filter = filter.map(|filter| filter.to_value().to_string());
+        run_to_completion(async move {
+            let target = match admin.store.set_filter(queue.borrow(), &group, filter.as_deref()).await {
+                Ok(None) => return Ok(None),
+                Ok(Some(target)) => target,
+                Err(error) => {
+                    admin.invalidate_after_error(queue.tenant, &group, Some(queue.name.as_str())).await;
+                    return Err(error.into());
+                }
+            };
+            if filter.is_some() && target.conflation {
+                return Err(FilterError::Conflation.into());
+            } else if filter.is_some() && target.serves_sqs {
+                return Err(FilterError::SqsGroup.into());
+            }
+            if target.differs {
+                admin.memory.activity.edited(target.queue);
+                admin.forget(queue.tenant, &group, &[target.id]);
+                admin.peers.wait_until_received().await;
+            }
+            Ok(Some(target.differs))
         })
         .await
     }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::filter::{Filter, GroupFilter};
 use super::lookup::GroupLookups;
 use super::metadata_cache::{MetadataCache, NameKey};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -95,13 +96,20 @@ impl Subscriber {
     }
 }
 
+/// A registered consumer group on one queue.
+#[derive(Clone, Debug)]
+pub struct Group {
+    pub row: GroupRow,
+    pub filter: Option<Arc<GroupFilter>>,
+}
+
 /// Caches consumer groups by queue and name. It also caches each group's subscriptions to all queues with a given
 /// `namespace` or `task` option.
 #[derive(Clone, Debug)]
 pub struct GroupDirectory {
     store: Store,
     lookups: GroupLookups,
-    rows: Arc<MetadataCache<(QueueId, NameKey), GroupRow>>,
+    rows: Arc<MetadataCache<(QueueId, NameKey), Group>>,
     subscriptions: Arc<MetadataCache<(Labels, String), Renewed>>,
     subscriptions_forgotten: Arc<Notify>,
     /// When this broker last recorded the use of each group that can expire.
@@ -120,26 +128,35 @@ impl GroupDirectory {
         }
     }
 
-    /// Returns the group's row for this queue, creating it if needed, or `None` if the queue was deleted. `wanted`
-    /// holds the settings of the current pop. Settings that an earlier pop stored take precedence.
-    pub async fn register(&self, queue: QueueId, name: &str, wanted: Registration) -> BrokerResult<Option<GroupRow>> {
+    /// Returns the group on this queue, creating it if needed, or `None` if the queue was deleted. `wanted` and
+    /// `filter` are the settings of the current pop. Settings that an earlier pop stored take precedence.
+    pub async fn register(
+        &self,
+        queue: QueueId,
+        name: &str,
+        wanted: Registration,
+        filter: Option<&Arc<Filter>>,
+    ) -> BrokerResult<Option<Group>> {
         let key = (queue, NameKey::new(name));
-        if let Some(row) = self.rows.get(&key).filter(|row| row.is_settled_for(wanted)) {
-            return Ok(Some(row));
+        if let Some(group) = self.rows.get(&key).filter(|group| group.row.is_settled_for(wanted)) {
+            return Ok(Some(group));
         }
         let ticket = self.rows.begin_read(key.clone());
-        let Some(found) = Box::pin(self.lookups.find_or_register(queue, name, wanted)).await? else { return Ok(None) };
+        let Some(found) = Box::pin(self.lookups.find_or_register(queue, name, wanted, filter)).await? else {
+            return Ok(None);
+        };
+        let group = Group { row: found.stored.row, filter: GroupFilter::of(&found.stored)? };
         if found.is_written {
             self.rows.forget(&key);
         } else {
-            self.rows.insert(ticket, found.row);
+            self.rows.insert(ticket, group.clone());
         }
-        Ok(Some(found.row))
+        Ok(Some(group))
     }
 
     /// Whether the cache shows that the group has popped from this queue.
     pub fn is_known_on(&self, queue: QueueId, name: &str) -> bool {
-        self.rows.get(&(queue, NameKey::new(name))).is_some_and(|row| row.registered)
+        self.rows.get(&(queue, NameKey::new(name))).is_some_and(|group| group.row.registered)
     }
 
     /// Keeps the group from expiring. This writes at most once a second, or once in 1% of the expiry time.
@@ -159,10 +176,11 @@ impl GroupDirectory {
         queues: &[QueueId],
         name: &str,
         wanted: Registration,
-    ) -> BrokerResult<Vec<(QueueId, GroupRow)>> {
+        filter: Option<&Arc<Filter>>,
+    ) -> BrokerResult<Vec<(QueueId, Group)>> {
         let registrations = queues.iter().map(async |queue| {
-            let row = self.register(*queue, name, wanted).await?;
-            Ok::<_, BrokerError>(row.map(|row| (*queue, row)))
+            let group = self.register(*queue, name, wanted, filter).await?;
+            Ok::<_, BrokerError>(group.map(|group| (*queue, group)))
         });
         Ok(try_join_all(registrations).await?.into_iter().flatten().collect())
     }
@@ -209,7 +227,7 @@ impl GroupDirectory {
 
     /// Removes these groups from the cache, but not their subscriptions, which have no group ids.
     pub fn forget_groups(&self, ids: &[GroupId]) {
-        self.rows.forget_where(|_, row| ids.contains(&row.id));
+        self.rows.forget_where(|_, group| ids.contains(&group.row.id));
     }
 
     /// Invalidates the whole cache. Call this if another broker's notification of a deleted group may have been lost.
@@ -223,7 +241,7 @@ impl GroupDirectory {
     pub fn known(&self, name: &str) -> Vec<(QueueId, GroupId)> {
         let name = NameKey::new(name);
         let known = self.rows.find(|(_, group)| *group == name);
-        known.into_iter().map(|((queue, _), row)| (queue, row.id)).collect()
+        known.into_iter().map(|((queue, _), group)| (queue, group.row.id)).collect()
     }
 }
 

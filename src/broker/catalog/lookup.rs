@@ -8,12 +8,14 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use tokio::sync::oneshot;
 
+use super::filter::Filter;
 use super::label_changes::LabelChanges;
 use super::staged_wait::{StagedWait, WAIT_MAX};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, retry_or_fail_jobs};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueId, QueueName};
-use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
+use crate::store::catalog::filters::StoredGroup;
+use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::queues::QueueRow;
 use crate::store::catalog::subscriptions::QueueSubscription;
 use crate::store::{Store, StoreError, StoreResult};
@@ -189,14 +191,14 @@ impl FindQueues {
 pub type GroupLookups = Batcher<RegisterGroups>;
 
 /// The result of looking up or registering a consumer group.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ResolvedGroup {
-    pub row: GroupRow,
+    pub stored: StoredGroup,
     /// Whether this lookup inserted or updated the row. If so, a concurrent read of the group may be outdated.
     pub is_written: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct GroupOutcome {
     group: ResolvedGroup,
     /// If the pop must wait for messages from `queen.push`, the id of the last one.
@@ -209,6 +211,7 @@ pub struct GroupJob {
     queue: QueueId,
     name: String,
     want: Registration,
+    filter: Option<Arc<Filter>>,
     /// Set if the pop has registered the group, and waits for the staged messages up to this id.
     staged_max: Option<i64>,
     reply: Reply<Option<GroupOutcome>>,
@@ -234,10 +237,12 @@ impl GroupLookups {
         queue: QueueId,
         name: &str,
         want: Registration,
+        filter: Option<&Arc<Filter>>,
     ) -> BrokerResult<Option<ResolvedGroup>> {
         let look_up = |staged_max: Option<i64>| {
             let (reply, receiver) = oneshot::channel();
-            self.submit(GroupJob { queue, name: name.to_owned(), want, staged_max, reply }).map(|()| receiver)
+            self.submit(GroupJob { queue, name: name.to_owned(), want, filter: filter.cloned(), staged_max, reply })
+                .map(|()| receiver)
         };
         let receiver = look_up(None)?;
         let Some(mut outcome) = receive(receiver).await? else { return Ok(None) };
@@ -270,8 +275,9 @@ impl Batch for RegisterGroups {
         let mut indexes: HashMap<String, Vec<usize>> = HashMap::new();
         for job in jobs {
             let indexes = indexes.entry(job.name.clone()).or_default();
-            let same =
-                indexes.iter().copied().find(|nth| batches[*nth].first().is_some_and(|first| first.want == job.want));
+            let same = indexes.iter().copied().find(|nth| {
+                batches[*nth].first().is_some_and(|first| first.want == job.want && first.filter == job.filter)
+            });
             match same {
                 Some(nth) => batches[nth].push(job),
                 None => {
@@ -292,7 +298,7 @@ impl RegisterGroups {
         match self.find_or_register(&jobs).await {
             Ok(resolved) => {
                 for job in jobs {
-                    let _ = job.reply.send(Ok(resolved.get(&job.queue).copied()));
+                    let _ = job.reply.send(Ok(resolved.get(&job.queue).cloned()));
                 }
             }
             Err(error) => {
@@ -301,7 +307,7 @@ impl RegisterGroups {
                     (job, resolved)
                 };
                 retry_or_fail_jobs(error, jobs, alone, |job, resolved| {
-                    let _ = job.reply.send(resolved.map(|resolved| resolved.get(&job.queue).copied()));
+                    let _ = job.reply.send(resolved.map(|resolved| resolved.get(&job.queue).cloned()));
                 })
                 .await;
             }
@@ -309,12 +315,13 @@ impl RegisterGroups {
     }
 
     async fn find_or_register(&self, jobs: &[GroupJob]) -> StoreResult<HashMap<QueueId, GroupOutcome>> {
-        let Some(GroupJob { name, want, .. }) = jobs.first() else { return Ok(HashMap::new()) };
+        let Some(GroupJob { name, want, filter, .. }) = jobs.first() else { return Ok(HashMap::new()) };
         let mut queues: Vec<QueueId> = jobs.iter().map(|job| job.queue).collect();
         queues.sort_unstable();
         queues.dedup();
         let found = self.store.find_groups(&queues, name).await?;
-        let outcome = |row, is_written| GroupOutcome { group: ResolvedGroup { row, is_written }, staged_max: None };
+        let outcome =
+            |stored, is_written| GroupOutcome { group: ResolvedGroup { stored, is_written }, staged_max: None };
         let settled = found.into_iter().filter(|(_, row)| row.is_settled_for(*want));
         let mut resolved: HashMap<QueueId, GroupOutcome> =
             settled.map(|(queue, row)| (queue, outcome(row, false))).collect();
@@ -322,7 +329,8 @@ impl RegisterGroups {
             jobs.iter().filter_map(|job| Some((job.queue, job.staged_max?))).collect();
         queues.retain(|queue| !resolved.contains_key(queue));
         if !queues.is_empty() {
-            for (queue, row) in self.store.register_groups(&queues, name, *want).await? {
+            let filter = filter.as_ref().map(|filter| filter.to_value().to_string());
+            for (queue, row) in self.store.register_groups(&queues, name, *want, filter.as_deref()).await? {
                 resolved.insert(queue, outcome(row, true));
                 if want.start == StartAt::End {
                     awaited.insert(queue, i64::MAX);

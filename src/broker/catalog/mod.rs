@@ -32,11 +32,15 @@
 //! of one named partition may leave this setting undecided. Every statement that takes a lease compares the cached
 //! setting with the stored one, so a broker never uses an outdated value.
 //!
+//! The first pop stores the group's [`filter`] too. Subscriptions store none, so a group that a trigger has registered
+//! takes the filter of its next pop. The statements that skip filtered messages compare the cached filter with the stored one.
+//!
 //! # Deletion
 //!
 //! Deleting a queue or group removes its row in one short transaction, and [`removal`] deletes the remaining data in
 //! small steps. Waiting pops are woken, and register their group again as a first pop would.
 
+pub mod filter;
 pub mod groups;
 pub mod holders;
 pub mod label_changes;

@@ -13,7 +13,7 @@ use thiserror::Error;
 
 /// The maximum number of headers that a producer can set on one message.
 const COUNT_MAX: usize = 64;
-const NAME_BYTES_MAX: usize = 64;
+pub const NAME_BYTES_MAX: usize = 64;
 /// The maximum total size of the header names and values that a producer can set on one message.
 const BYTES_MAX: usize = 8 << 10;
 /// Except for [`WAIT`], only the broker sets headers with this prefix. Those do not count against the limits.
@@ -147,10 +147,14 @@ pub fn is_reserved(name: &str) -> bool {
     name.get(..RESERVED_PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(RESERVED_PREFIX))
 }
 
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte| matches!(byte, b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
 fn checked_name(raw: &RawValue) -> Result<String, HeadersError> {
     let name = text_of(raw).unwrap_or_else(|| raw.get().trim_matches('"').into());
-    let is_allowed = |byte| matches!(byte, b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+    if !is_valid_name(&name) {
         return Err(HeadersError::Name(name.chars().take(NAME_BYTES_MAX + 1).collect()));
     }
     if !is_reserved(&name) {

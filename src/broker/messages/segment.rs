@@ -17,6 +17,7 @@
 
 use std::cell::RefCell;
 use std::io::{Cursor, Write};
+use std::ops::Range;
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -267,6 +268,11 @@ impl Frames {
         self.body.len()
     }
 
+    /// The messages between two results of [`FrameIter::bytes_read`].
+    pub fn slice(&self, bytes: Range<usize>) -> Frames {
+        Frames { body: self.body.slice(bytes) }
+    }
+
     /// Iterates over the messages in offset order.
     pub fn iter(&self) -> FrameIter<'_> {
         FrameIter { body: &self.body, at: 0 }
@@ -297,6 +303,11 @@ impl<'a> Iterator for FrameIter<'a> {
 }
 
 impl<'a> FrameIter<'a> {
+    /// The position in the body at which the next message starts.
+    pub fn bytes_read(&self) -> usize {
+        self.at
+    }
+
     fn read(&mut self) -> Option<Frame<'a>> {
         let flags = *self.take(1)?.first()?;
         let id = Uuid::from_slice(self.take(16)?).ok()?;

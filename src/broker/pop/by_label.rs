@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::claim::{Claims, Leaser, Source};
+use super::claim::{Claims, Leaser, Source, refuse_filter};
 use super::limits::Budget;
 use super::meter::meter;
 use super::request::PopRequest;
+use crate::broker::catalog::filter::Filter;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::counted_map::CountedMap;
@@ -73,6 +74,7 @@ impl Discovery {
         labels: &Labels,
         group: &str,
         wanted: Registration,
+        filter: Option<&Arc<Filter>>,
     ) -> BrokerResult<(Arc<Feed>, Registration)> {
         let Discovery { groups, queues, .. } = self;
         let feed = self.feed(labels, group).await?;
@@ -93,7 +95,7 @@ impl Discovery {
         // A group that reads only new messages (`StartAt::End`) was registered on all matching queues when it
         // subscribed. If it has since been deleted from a queue, it restarts there at this request's start position.
         let wanted = if stored.start == StartAt::End { wanted } else { stored };
-        while feed.has_pending() && Box::pin(self.register_next_page(&feed, wanted)).await? {
+        while feed.has_pending() && Box::pin(self.register_next_page(&feed, wanted, filter)).await? {
             // A group that starts at the time of this pop must be registered on all queues now. For other groups, one
             // queue that may have messages is enough.
             if wanted.start != StartAt::End && feed.ready() > 0 {
@@ -138,15 +140,22 @@ impl Discovery {
 
     /// Registers the feed's consumer group on up to `REGISTER_PAGE` more of the feed's queues. Returns false if the
     /// group was already registered on all of them.
-    async fn register_next_page(&self, feed: &Arc<Feed>, wanted: Registration) -> BrokerResult<bool> {
+    async fn register_next_page(
+        &self,
+        feed: &Arc<Feed>,
+        wanted: Registration,
+        filter: Option<&Arc<Filter>>,
+    ) -> BrokerResult<bool> {
         let _registering = with_lock_timeout(feed.registration_lock.lock()).await?;
         let page = feed.pending(REGISTER_PAGE);
         if page.is_empty() {
             return Ok(false);
         }
-        let rows = self.groups.register_all(&page, &feed.group, wanted).await?;
-        let registered: Vec<_> =
-            rows.iter().map(|(queue, row)| (self.ready.groups.get_or_create(*queue, row.id), row.conflation)).collect();
+        let rows = self.groups.register_all(&page, &feed.group, wanted, filter).await?;
+        let registered: Vec<_> = rows
+            .iter()
+            .map(|(queue, stored)| (self.ready.groups.get_or_create(*queue, stored.row.id), stored))
+            .collect();
         let unscanned: Vec<_> =
             registered.iter().map(|(group, _)| group.clone()).filter(|group| !group.is_scanned()).collect();
         if !unscanned.is_empty() {
@@ -164,8 +173,8 @@ impl Discovery {
         for queue in page.iter().filter(|queue| !rows.iter().any(|(registered, _)| registered == *queue)) {
             feed.remove(*queue);
         }
-        for (group, conflating) in registered {
-            feed.add_registered(group.queue, group.clone(), conflating);
+        for (group, stored) in registered {
+            feed.add_registered(group.queue, group.clone(), stored.row.conflation, stored.filter.clone());
         }
         meter().queues_registered.increment(page.len() as u64);
         Ok(true)
@@ -288,15 +297,25 @@ pub(super) async fn lease(
             feed.remove(group.queue);
             continue;
         };
-        if claims.spans.first().is_some_and(|span| !share_lease(request, &span.queue.options, &queue.options)) {
+        let is_accepted = request.accepts(visit.filter.as_deref());
+        if claims
+            .spans
+            .first()
+            .is_some_and(|span| !is_accepted || !share_lease(request, &span.queue.options, &queue.options))
+        {
             feed.put_back(&visit);
             break;
         }
         let batch = if conflating { sizes.batch } else { request.sizes_with(&leaser.autopilot, &queue, group).batch };
         let batch = sweep.higher_priority().and(request.low_priority_batch).map_or(batch, |most| batch.min(most));
         let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width(conflating) - taken };
-        let source = Source { request, queue: &queue, group, conflating, shared_lease };
-        let claimed = leaser.lease(source, &mut budget, claims).await;
+        let source = Source { request, queue: &queue, group, conflating, filter: visit.filter.as_ref(), shared_lease };
+        let claimed = if is_accepted {
+            leaser.lease(source, &mut budget, claims).await
+        } else {
+            claims.gone = Some(group.id);
+            Box::pin(refuse_filter(&leaser.store, request, &queue, visit.filter.as_deref())).await
+        };
         let is_served = claims.spans.last().is_some_and(|span| span.group == group.id);
         // A failure counts too, so that a queue whose pops always fail leaves the relief pops to the others.
         if is_served || claimed.is_err() {

@@ -1,15 +1,18 @@
 //! The ranges that a pop has leased, and the messages that it extracts from their segments, up to its size limit.
 
+use std::sync::Arc;
+
 use chrono::{DateTime, Utc};
 use smallvec::SmallVec;
 
 use crate::broker::ack::undelivered::Lease;
+use crate::broker::catalog::filter::GroupFilter;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::cache::OpenSegment;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::headers;
-use crate::broker::messages::segment::{Frame, Frames};
+use crate::broker::messages::segment::{Frame, FrameError, Frames};
 use crate::ids::{GroupId, Offset, PartitionId, TransactionHash, escaped_len};
 use crate::store::cursors::claims::general::Claimed;
 use crate::store::cursors::claims::setbacks::Setbacks;
@@ -27,6 +30,7 @@ pub struct ClaimedSpan {
     pub claimed: Claimed,
     /// Whether the group uses conflation, and so receives only the newest message of the range.
     pub conflating: bool,
+    pub filter: Option<Arc<GroupFilter>>,
     pub times: ReceiveTimes,
     /// The ascending offsets that PostgreSQL reports as hidden from the group. They are read only if the range has a replay.
     pub hidden: Option<Box<[Offset]>>,
@@ -36,12 +40,23 @@ pub struct ClaimedSpan {
 
 impl ClaimedSpan {
     pub fn new(queue: &Queue, group: GroupId, claimed: Claimed, times: ReceiveTimes) -> ClaimedSpan {
-        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: false, times, is_cut: false, hidden: None }
+        ClaimedSpan {
+            queue: queue.clone(),
+            group,
+            claimed,
+            conflating: false,
+            filter: None,
+            times,
+            is_cut: false,
+            hidden: None,
+        }
     }
 
     /// Whether the group, whose name is given, must not receive the message at this offset.
     pub fn hides(&self, offset: Offset, frame: &Frame<'_>, group: &str) -> bool {
-        !frame.is_for(group) || self.hidden.as_ref().is_some_and(|hidden| hidden.binary_search(&offset).is_ok())
+        let is_admitted =
+            self.filter.as_ref().map_or_else(|| frame.is_for(group), |own| own.filter.admits(frame.headers, group));
+        !is_admitted || self.hidden.as_ref().is_some_and(|hidden| hidden.binary_search(&offset).is_ok())
     }
 
     /// Returns the first offset to deliver.
@@ -226,6 +241,13 @@ pub fn deliver(
         .collect()
 }
 
+/// The error for the segment that starts at `base_offset`.
+pub(super) fn damaged(partition: PartitionId, base_offset: Offset, error: &FrameError) -> BrokerError {
+    BrokerError::Failed(format!(
+        "cannot decode the stored segment at partition {partition} offset {base_offset}: {error}; the connection is still usable"
+    ))
+}
+
 /// The space that is left in a response. An empty response takes a message of any size.
 struct Space {
     bytes: usize,
@@ -243,19 +265,13 @@ fn read_run(
     space: &mut Space,
 ) -> BrokerResult<bool> {
     let claimed = &delivered.span.claimed;
-    let damaged = |error: String| {
-        let at = format!("partition {} offset {}", segment.partition, segment.base_offset);
-        BrokerError::Failed(format!(
-            "cannot decode the stored segment at {at}: {error}; the connection is still usable"
-        ))
-    };
-    let OpenSegment { frames, base_offset, created_at, .. } = segment;
+    let OpenSegment { partition, frames, base_offset, created_at, .. } = segment;
     let skip = usize::try_from(delivered.span.deliver_from().0 - base_offset.0).unwrap_or(0);
     let wanted = usize::try_from(claimed.last.0 - base_offset.0 + 1).unwrap_or(0).saturating_sub(skip);
     delivered.hashes.reserve(wanted.min(segment.message_count.saturating_sub(skip)));
     let (mut take, mut cut, mut hidden) = (0, false, Vec::new());
     for (index, frame) in frames.iter().enumerate().skip(skip).take(wanted) {
-        let frame = frame.map_err(|e| damaged(e.to_string()))?;
+        let frame = frame.map_err(|error| damaged(partition, base_offset, &error))?;
         let offset = Offset(base_offset.0 + index as i64);
         if delivered.span.hides(offset, &frame, group) {
             delivered.skipped.get_or_insert(offset);

@@ -16,7 +16,7 @@
 //! | The request, the queue or the group | `PopPath::attempt` |
 //! | A cursor or its partition | `queen.plan_claim`, or `queen.take_messages` if the queue is unordered |
 //! | What the group's other pops have taken | `limits.rs` |
-//! | A message's content, which PostgreSQL cannot read | `deliver/`, as for `follow_ups.rs` |
+//! | A message's content, which PostgreSQL cannot read | `deliver/`, as for `filtering.rs` |
 //!
 //! The guarded claim and the hand-over do not call `queen.plan_claim`. A rule there also needs `queen.is_plain_cursor`
 //! to reject its cursors, or `Claim::has_plain_options` to reject its option. A hand-over skips `limits.rs` too, so
@@ -41,7 +41,7 @@ pub use crate::broker::autopilot::Delegated;
 pub use crate::store::catalog::labels::Labels;
 pub use by_label::Discovery;
 pub use claim::{ClaimFusion, Leaser, Receiver, Take, Takes, Took};
-pub use deliver::{Deliverer, SetbackReads, Skipping};
+pub use deliver::{Deliverer, Filtering, SetbackReads, Skipping};
 pub use follow_ups::FollowUpChecks;
 pub use limits::Allowances;
 pub use poll::{PartitionLookups, PopCall, PopPath};

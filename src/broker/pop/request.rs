@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::broker::ack::retries::AskedLimit;
 use crate::broker::autopilot::{Autopilot, Delegated};
+use crate::broker::catalog::filter::{Filter, GroupFilter};
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::catalog::queues::lease_seconds;
@@ -71,6 +72,8 @@ pub struct PopRequest {
     pub subscription: Subscription,
     /// Whether the request asks for only the newest message of each partition (conflation). `None` if it does not say.
     pub conflation: Option<bool>,
+    /// The filter that the consumer expects its group to have (`where`).
+    pub filter: Option<Arc<Filter>>,
     /// Whether the response describes each message's offset and earlier runs (`details`).
     pub wants_details: bool,
     /// The value of `fallbackMaxDeliveries`, or 0.
@@ -87,7 +90,7 @@ pub struct PopRequest {
 pub struct WorkerRules {
     /// Whether a lease time that was set on the queue takes precedence over `lease_seconds`.
     pub prefers_lease_time: bool,
-    /// Whether the pop takes no messages if its `conflation` differs from the group's.
+    /// Whether the pop takes no messages if its `conflation` differs from the group's, or if only the group has a filter.
     pub is_conflation_strict: bool,
     /// Whether the pop fails instead of creating a group that would repeat finished jobs.
     pub guards_start: bool,
@@ -124,6 +127,14 @@ impl PopRequest {
 
     pub(super) fn declines(&self, policy: Policy) -> bool {
         self.worker.is_conflation_strict && policy.conflict
+    }
+
+    /// Whether the pop may read from a group that has this filter. Without `where`, only a worker insists on none.
+    pub(super) fn accepts(&self, stored: Option<&GroupFilter>) -> bool {
+        match &self.filter {
+            Some(asked) => stored.is_some_and(|stored| stored.filter == **asked),
+            None => stored.is_none() || !self.worker.is_conflation_strict,
+        }
     }
 
     /// The limit that this pop applies in place of the queue's `maxDeliveries`. The fallback never makes a queue drop a message.

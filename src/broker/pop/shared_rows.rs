@@ -14,7 +14,7 @@ use crate::store::Store;
 const POPS_MAX: usize = 256;
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-pub trait Row: Copy + Debug + Send + Sync + 'static {
+pub trait Row: Clone + Debug + Send + Sync + 'static {
     type Output: Debug + Send;
     const BYTES_MAX: usize;
     fn bytes(&self) -> usize;
@@ -43,7 +43,7 @@ impl<R: Row> Request for Rows<R> {
     }
 
     fn execute<'a>(store: &'a Store, requests: &'a [Self]) -> Outputs<'a, Self::Output> {
-        let rows: Vec<R> = requests.iter().flat_map(|request| request.0.iter().copied()).collect();
+        let rows: Vec<R> = requests.iter().flat_map(|request| request.0.iter().cloned()).collect();
         Box::pin(async move {
             let mut all = R::execute(store, &rows).await?.into_iter();
             Ok(requests.iter().map(|request| all.by_ref().take(request.0.len()).collect()).collect())

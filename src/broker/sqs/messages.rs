@@ -84,6 +84,6 @@ impl Messages {
     /// Returns `None` if the queue was deleted.
     async fn default_group(&self, queue: &Queue) -> BrokerResult<Option<GroupId>> {
         let wanted = Registration { start: StartAt::Beginning, conflation: Some(false) };
-        Ok(self.groups.register(queue.id, QUEUE_MODE_GROUP, wanted).await?.map(|group| group.id))
+        Ok(self.groups.register(queue.id, QUEUE_MODE_GROUP, wanted, None).await?.map(|group| group.row.id))
     }
 }

@@ -46,6 +46,7 @@ impl PopRequest {
             lease_seconds: Some(rules.visibility_seconds.into()),
             subscription: Subscription { mode: None, from: None },
             conflation: None,
+            filter: None,
             wants_details: false,
             fallback_deliveries_max: 0,
             low_priority_batch: None,

@@ -5,6 +5,7 @@ pub mod audit;
 pub mod compaction;
 pub mod dead_letters;
 pub mod erasure;
+pub mod filters;
 pub mod groups;
 pub mod jobs;
 pub mod letter_jobs;

@@ -47,6 +47,12 @@ pub(super) const POP_OPTIONS: &[Parameter] = &[
         "Deliver only the newest message of each partition; requires `consumerGroup` and cannot be combined with `autoAck`",
     ),
     Parameter::new(
+        "where",
+        Kind::Text,
+        "The group's filter, as a JSON object from header names to a value or a list of them. A final `*` matches any rest. \
+         The pop that creates the group stores it, and a pop with another filter gets 409",
+    ),
+    Parameter::new(
         "autopilot",
         Kind::Boolean,
         "Let the broker choose `batch` and `partitions` if they are omitted; default false",
@@ -91,7 +97,8 @@ pub(super) const POP_OPTIONS: &[Parameter] = &[
     Parameter::new(
         "strictConflation",
         Kind::Boolean,
-        "Return immediately without messages if `conflation` differs from the group's setting; default false",
+        "Return immediately without messages if `conflation` differs from the group's setting. Such a pop also gets 409 \
+         if it has no `where` and the group has a filter; default false",
     ),
     Parameter::new(
         "guardStart",

@@ -157,6 +157,7 @@ const MESSAGE_BATCH: Schema = component(
             INTEGER,
             "With `details`: the priority that the pop has passed over, so that these messages do not starve",
         ),
+        optional("filtered", TRUE, "With `details`: present if the broker has applied the group's filter"),
         optional("acksMayWait", TRUE, "With `details`: present if nothing is known to wait for these messages' acks"),
         optional("leaseSeconds", INTEGER, "With `preferLeaseTime`: the length of the lease"),
         optional(
@@ -183,10 +184,19 @@ const POP_PAUSED: Schema = component(
     ],
 );
 
+/// A group's filter in its canonical form, or null.
+pub const FILTER: Schema = nullable(&Schema::Map(&TEXTS));
+const TEXTS: Schema = array(&TEXT);
+
 pub const POP_ERROR: Schema = component(
     "PopError",
     "A pop that failed.",
-    &[fields_of(ERROR), optional("success", FALSE, ""), optional("messages", array(&MESSAGE), "Always empty")],
+    &[
+        fields_of(ERROR),
+        optional("success", FALSE, ""),
+        optional("messages", array(&MESSAGE), "Always empty"),
+        optional("where", FILTER, "With the code `filter_mismatch`: the group's filter"),
+    ],
 );
 
 pub const POP_RESPONSES: &[ResponseSpec] = &[
@@ -196,7 +206,10 @@ pub const POP_RESPONSES: &[ResponseSpec] = &[
         &[MESSAGE_BATCH, POP_PAUSED],
     )),
     ResponseSpec::new("204", "No messages are available"),
-    ResponseSpec::new("409", "With `guardStart`: the new group would repeat finished messages"),
+    ResponseSpec::new(
+        "409",
+        "The group has another filter, or with `guardStart`, the new group would repeat finished messages",
+    ),
 ];
 
 const ACK: Schema = component(

@@ -1,6 +1,7 @@
 //! The SQL that finds and creates queues and consumer groups, and that computes a group's position in a partition.
 
 pub(in crate::store) mod columns;
+pub mod filters;
 pub mod groups;
 pub mod holders;
 pub mod labels;

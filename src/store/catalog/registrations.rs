@@ -4,14 +4,17 @@ use sqlx::{FromRow, Row};
 
 use crate::ids::QueueId;
 use crate::store::Store;
-use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
+use crate::store::catalog::filters::StoredGroup;
+use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 impl Store {
     /// Finds the group with this name on each of the queues that has one.
-    pub async fn find_groups(&self, queues: &[QueueId], name: &str) -> StoreResult<Vec<(QueueId, GroupRow)>> {
+    pub async fn find_groups(&self, queues: &[QueueId], name: &str) -> StoreResult<Vec<(QueueId, StoredGroup)>> {
         let rows = sqlx::query(
-            "SELECT g.queue_id, g.id, g.mode IS NOT NULL AS registered, g.conflation, g.conflation_open \
+            "SELECT g.queue_id, g.id, g.mode IS NOT NULL AS registered, g.conflation, g.conflation_open, \
+               g.filter, queen.filter_key(g.filter), g.filter_open \
              FROM unnest($1::int[]) AS u (id), \
                LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = u.id AND name = $2 OFFSET 0) g",
         )
@@ -24,7 +27,7 @@ impl Store {
     }
 
     /// Creates the consumer group on each queue, and stores where it starts reading. If the group already has a start
-    /// position or conflation setting, it keeps them. A start time in the future is treated as now. Deleted queues are
+    /// position, conflation setting or filter, it keeps them. A start time in the future is treated as now. Deleted queues are
     /// missing from the result.
     ///
     /// The group's row also records the current MVCC snapshot. If the group wants only new messages, it skips exactly
@@ -37,45 +40,19 @@ impl Store {
         queues: &[QueueId],
         name: &str,
         wanted: Registration,
-    ) -> StoreResult<Vec<(QueueId, GroupRow)>> {
+        filter: Option<&str>,
+    ) -> StoreResult<Vec<(QueueId, StoredGroup)>> {
         let (mode, at) = wanted.start.columns();
-        // If the group exists, the upsert supplies its current id. Generating a new id would waste a sequence value.
-        let rows = sqlx::query(
-            "WITH kept AS MATERIALIZED ( \
-               SELECT id FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE), \
-             unregistered AS MATERIALIZED ( \
-               SELECT queue_id, id FROM queen.consumer_groups WHERE id = ANY (ARRAY ( \
-                 SELECT (SELECT id FROM queen.consumer_groups WHERE queue_id = k.id AND name = $2::text) FROM kept k)) \
-               ORDER BY id + 0 FOR NO KEY UPDATE), \
-             seen AS MATERIALIZED ( \
-               SELECT CASE WHEN $3::text = 'new' THEN queen.registration_snapshot($1) ELSE pg_current_snapshot() END AS snapshot) \
-             INSERT INTO queen.consumer_groups AS g \
-               (id, queue_id, name, mode, snapshot, subscribed_at, registered_at, conflation, conflation_open) \
-             OVERRIDING SYSTEM VALUE \
-             SELECT coalesce(max(id), nextval('queen.consumer_groups_id_seq')), queue_id, $2, $3, \
-               (SELECT snapshot FROM seen), (SELECT least($4::timestamptz, clock_timestamp()) FROM seen), clock_timestamp(), \
-               coalesce($5::boolean, false), $5 IS NULL \
-             FROM (SELECT id, NULL::int FROM kept UNION ALL SELECT queue_id, id FROM unregistered) AS u (queue_id, id) \
-             GROUP BY queue_id ORDER BY queue_id \
-             ON CONFLICT (queue_id, name) DO UPDATE SET mode = coalesce(g.mode, excluded.mode), \
-               subscribed_at = CASE WHEN g.mode IS NULL THEN excluded.subscribed_at ELSE g.subscribed_at END, \
-               snapshot = CASE WHEN g.mode IS NULL THEN excluded.snapshot ELSE g.snapshot END, \
-               snapshot_origin = CASE WHEN g.mode IS NULL THEN excluded.snapshot_origin ELSE g.snapshot_origin END, \
-               registered_at = CASE WHEN g.mode IS NULL THEN excluded.registered_at ELSE g.registered_at END, \
-               conflation = CASE WHEN g.mode IS NULL OR g.conflation_open THEN excluded.conflation ELSE g.conflation END, \
-               conflation_open = (g.mode IS NULL OR g.conflation_open) AND excluded.conflation_open \
-             RETURNING queue_id, id, true AS registered, conflation, conflation_open, seeks IS NULL AS uses_start, \
-               (SELECT ARRAY[q.tenant::text, q.name] FROM queen.queues q \
-                WHERE q.id = g.queue_id AND g.registered_at >= statement_timestamp()) AS created_on",
-        )
-        .bind(ids(queues))
-        .bind(name)
-        .bind(mode)
-        .bind(at)
-        .bind(wanted.conflation)
-        .fetch_all(&self.pool)
-        .timed("registering groups")
-        .await?;
+        let rows = sqlx::query(sql_file!("register_groups"))
+            .bind(ids(queues))
+            .bind(name)
+            .bind(mode)
+            .bind(at)
+            .bind(if filter.is_some() { Some(false) } else { wanted.conflation })
+            .bind(filter)
+            .fetch_all(&self.pool)
+            .timed("registering groups")
+            .await?;
         log_new_groups(rows.iter().filter_map(|row| {
             let [tenant, queue] = row.try_get::<Option<[String; 2]>, _>("created_on").ok()??;
             let uses_start: bool = row.try_get("uses_start").ok()?;
@@ -109,6 +86,6 @@ fn ids(queues: &[QueueId]) -> Vec<i32> {
     queues.iter().map(|queue| queue.0).collect()
 }
 
-fn decode_group(row: &sqlx::postgres::PgRow) -> Result<(QueueId, GroupRow), sqlx::Error> {
-    Ok((QueueId(row.try_get("queue_id")?), GroupRow::from_row(row)?))
+fn decode_group(row: &sqlx::postgres::PgRow) -> Result<(QueueId, StoredGroup), sqlx::Error> {
+    Ok((QueueId(row.try_get("queue_id")?), StoredGroup::from_row(row)?))
 }

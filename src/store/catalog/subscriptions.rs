@@ -70,12 +70,12 @@ const RENEW_LABEL: &str = "UPDATE queen.label_subscriptions SET seen_at = clock_
 /// The subscription expires after ten minutes without a pop, so that an abandoned group does not block retention on new
 /// queues. Renewing an expired subscription adds the group to the queues that it missed.
 const SUBSCRIBE_TO_LABEL: &str = "WITH caught_up AS ( \
-       INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation) \
+       INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, filter_open) \
        SELECT q.id, s.group_name, s.mode, \
          CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at \
            WHEN q.created_at > clock_timestamp() THEN least(s.seen_at, clock_timestamp()) - interval '1 minute' \
            ELSE q.created_at - interval '1 minute' END, \
-         clock_timestamp(), s.conflation \
+         clock_timestamp(), s.conflation, true \
        FROM queen.label_subscriptions s CROSS JOIN LATERAL ( \
          SELECT id, created_at FROM queen.queues WHERE id = ANY (CASE WHEN $2 = '' \
              THEN ARRAY (SELECT id FROM queen.queues WHERE queen.index_key(tenant) = $1 AND queen.index_key(task) = $3) \

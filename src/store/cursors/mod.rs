@@ -33,7 +33,7 @@
 //! | Leases | Both claims, `first_claim.sql` (which also creates), the hand-over in `messages/sql/append.sql`, and `streams/claims.rs` (a lease without messages) |
 //! | Changes a lease | `extend_cursors.sql`, the trigger `queen.renew_acked_lease`, `claims/leases.rs` (shortens, returns or expires it), `queen.change_job` (an operator takes or ends it) |
 //! | Acknowledges | `advance.sql`, and through `queen.write_cursors`: `settle.sql`, `transaction.rs`, `queen.move_cursors` (all acks from SQL), `queen.change_job` and `queen.expire_held_jobs` |
-//! | Skips messages | `emptied.rs` (deleted by retention), `messages/group_replays.rs` (hidden from the group), `queen.skip_staged` (pushed before the group began) |
+//! | Skips messages | `emptied.rs` (deleted by retention), `filtered.rs` (left out by the group's filter; also shortens or returns the lease), `messages/group_replays.rs` (hidden from the group), `queen.skip_staged` (pushed before the group began) |
 //! | Serves an unordered queue | `queen.save_visit`, for `take_messages`, `receive_messages` and `advance_finished`. `queen.skip_expired` passes expired messages, and `queen.restore_order` returns to ordered delivery. |
 //! | Resets | `admin/seeks.rs`, `queen.erase_from_partition`, and imports (`transfer/kinds/cursors.rs`) |
 //! | Deletes | `removals.rs`, `retention/empty_partitions.rs`, `transfer/kinds/partitions.rs` |
@@ -60,8 +60,10 @@
 //! | `running`, `rate_at` | Unordered: the state of the limits per partition | `queen.save_visit`, `queen.return_rate_tokens` |
 //! | `paused_until`, `pause_set_at` | The partition's pause | `admin/pauses.rs`, and after crashes `acks/held_jobs.rs`. Whatever retries or passes that job ends such a pause. |
 //! | `held_offset` | The job that keeps its place although it fails | `queen.write_cursors`, `acks/held_jobs.rs`. Read it with `queen.held_job`. |
+//! | `filtered` | The offsets that the group's filter has left out of a lease | `filtered.rs`. Read it with `queen.hidden_offsets`. |
 //! | `sought_after` | The seek that last moved the cursor | `admin/seeks.rs` |
 
 pub mod acks;
 pub mod claims;
 mod emptied;
+pub mod filtered;

@@ -52,6 +52,7 @@ const OWN: &[(&str, &str)] = &[
     ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/resume"),
     ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/pause"),
     ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/resume"),
+    ("PUT", "/api/v1/consumer-groups/{group}/queues/{queue}/filter"),
     ("POST", "/api/v1/resources/queues/{queue}/pause"),
     ("POST", "/api/v1/resources/queues/{queue}/resume"),
     ("POST", "/api/v1/fetch/offsets"),

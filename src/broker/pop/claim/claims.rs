@@ -3,10 +3,13 @@
 //! A lease starts before the response is sent. Without a deadline, it could expire while the pop searches a huge queue.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::broker::ack::undelivered::{Spent, Undelivered};
+use crate::broker::catalog::filter::GroupFilter;
 use crate::broker::pop::delivery::ClaimedSpan;
+use crate::broker::pop::limits::Budget;
 use crate::broker::ready::ScanWait;
 use crate::ids::GroupId;
 
@@ -35,12 +38,21 @@ pub struct Claims {
     pub is_list_outdated: bool,
     /// Whether the last leased partition of an ordered queue has further messages.
     pub has_more: bool,
+    /// Set if the last ranges belong to a group with a filter, and may exceed these limits until it is applied.
+    pub wanted: Option<Budget>,
 }
 
 impl Claims {
     /// Starts with no leases. `timeout` is when the pop times out, if it is a long poll.
     pub fn new(timeout: Option<Instant>) -> Claims {
         Claims { deadline: Deadline { timeout, ..Deadline::default() }, ..Claims::default() }
+    }
+
+    /// Records that the ranges after the first `earlier` need this filter, and what the pop wants of them.
+    pub fn expect_filter(&mut self, earlier: usize, filter: &Arc<GroupFilter>, wanted: Budget) {
+        for span in self.spans.iter_mut().skip(earlier) {
+            (span.filter, self.wanted) = (Some(filter.clone()), Some(wanted));
+        }
     }
 
     /// Keeps only the latest lease on each partition. A pop can lease a partition twice if the first lease expires, or
@@ -121,6 +133,7 @@ mod tests {
             queue: queue.clone(),
             group: GroupId(1),
             conflating: false,
+            filter: None,
             claimed: Claimed {
                 partition: PartitionId(partition),
                 name: String::new(),

@@ -15,6 +15,7 @@
 //! this across brokers (`queen.admit_suspect`).
 
 mod claims;
+mod filtered;
 mod fusion;
 mod guarded;
 mod takes;
@@ -32,6 +33,7 @@ use super::request::{PopRequest, ReceiveRules, Scope};
 use crate::broker::ack::AckPipeline;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::autopilot::Autopilot;
+use crate::broker::catalog::filter::GroupFilter;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -41,6 +43,7 @@ use crate::store::Store;
 use crate::store::cursors::claims::general::{Claim, ClaimOutcome, ClaimOutcomes, WINDOW_MESSAGES};
 use crate::store::unordered::takes::Demand;
 pub use claims::Claims;
+pub use filtered::{check_filter_allowed, refuse_filter};
 pub use fusion::ClaimFusion;
 pub use takes::{Take, Takes, Took};
 
@@ -86,6 +89,7 @@ pub struct Source<'a> {
     pub group: &'a Arc<ReadyGroup>,
     /// Whether the group reads only the newest message of each partition.
     pub conflating: bool,
+    pub filter: Option<&'a Arc<GroupFilter>>,
     /// The result of [`Leaser::shared_lease`].
     pub shared_lease: Option<LeaseId>,
 }
@@ -137,6 +141,10 @@ impl Leaser {
         } else {
             self.lease_up_to(source, budget, claims).await?;
         }
+        // One pop applies one filter, so a pop by label ends with this queue.
+        if claims.wanted.is_some() {
+            budget.messages = 0;
+        }
         match claims.spans.get_mut(earlier..).and_then(<[_]>::last_mut) {
             Some(last) => last.is_cut = fitting < asked && budget.messages <= 0 && claims.has_more,
             // The next queue of a pop by label may have smaller messages.
@@ -162,7 +170,7 @@ impl Leaser {
             claims.gone = claims.gone.or(group.is_gone().then_some(group.id));
             return Ok(());
         };
-        let earlier = claims.spans.len();
+        let (earlier, allowed) = (claims.spans.len(), share.budget.messages);
         self.lease_up_to(source, &mut share.budget, claims).await?;
         let spans = claims.spans.get(earlier..).unwrap_or_default();
         let Some(partition) = spans.first().map(|span| span.claimed.partition) else { return Ok(()) };
@@ -170,7 +178,8 @@ impl Leaser {
         // An `autoAck` pop of an ordered queue needs a free slot, but does not occupy it.
         let occupying = if request.auto_ack && queue.options.ordered { &[] } else { spans };
         let leases: Vec<_> = occupying.iter().map(|span| (span.claimed.partition, span.claimed.lease_id)).collect();
-        let messages = spans.iter().map(ClaimedSpan::message_count).sum();
+        // A pop with a filter leases more than it delivers.
+        let messages = spans.iter().map(ClaimedSpan::message_count).sum::<i64>().min(allowed);
         if share.spend(leases, messages).await?.is_exceeded() {
             // Dropping the claims releases their leases.
             let spent = std::mem::take(&mut claims.spent);
@@ -187,11 +196,18 @@ impl Leaser {
     }
 
     async fn lease_up_to(&self, source: Source<'_>, budget: &mut Budget, claims: &mut Claims) -> BrokerResult<()> {
+        let (wanted, earlier) = (*budget, claims.spans.len());
+        let mut widened = source.filter.map(|filter| filtered::widen(source, filter, wanted));
+        let budget = widened.as_mut().unwrap_or(budget);
         if source.queue.options.ordered {
-            self.claim_ready(source, budget, claims).await
+            self.claim_ready(source, budget, claims).await?;
         } else {
-            Box::pin(self.take_unordered(source, budget, claims)).await
+            Box::pin(self.take_unordered(source, budget, claims)).await?;
         }
+        if let Some(filter) = source.filter {
+            claims.expect_filter(earlier, filter, wanted);
+        }
+        Ok(())
     }
 
     /// Leases partitions of an ordered queue, in rounds of candidates from the ready index.
@@ -276,7 +292,7 @@ impl Leaser {
         budget: Budget,
         is_empty: bool,
     ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
-        let Source { request, queue, group, conflating, shared_lease } = source;
+        let Source { request, queue, group, conflating, shared_lease, .. } = source;
         let lease_on =
             |p| shared_lease.unwrap_or_else(|| self.marked(self.store.ids().lease_on(p), request, conflating));
         let claim_once = || {

@@ -1,9 +1,10 @@
 //! Turns a pop's leases into its response: reads the messages, gives back those that it cannot deliver, and then
 //! registers the lease, or acknowledges it for an `autoAck` pop.
 //!
-//! Only the read shows which messages are hidden from the group (`skipping.rs`), must wait for earlier ones
+//! Only the read shows which messages match the group's filter (`filtering.rs`), are hidden from the group (`skipping.rs`), must wait for earlier ones
 //! (`follow_ups.rs`), do not fit into the response, or cannot be decrypted.
 
+mod filtering;
 mod setbacks;
 mod skipping;
 
@@ -34,12 +35,14 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::reads::{Reads, Segments};
 use crate::broker::ready::ReadyIndex;
-use crate::ids::Offset;
+use crate::ids::{GroupId, Offset};
 use crate::store::cursors::acks::advances::{OnLocked, PositionalAdvance};
 use crate::store::cursors::claims::leases::LeaseList;
 use crate::store::messages::segments::Span;
 use crate::store::unordered::leases::Unacked;
 use crate::store::{Store, StoreError};
+use filtering::Filtered;
+pub use filtering::Filtering;
 pub use setbacks::SetbackReads;
 pub use skipping::Skipping;
 
@@ -65,6 +68,7 @@ pub struct Deliverer {
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
     /// messages.
     pub skipping: Skipping,
+    pub filtering: Filtering,
     /// Releases the leased partitions from which nothing is delivered.
     pub lease_returns: LeaseReturns,
     /// Releases the leased messages of unordered queues that are not delivered.
@@ -78,6 +82,10 @@ pub enum Served {
     /// All the messages were replayed dead letters meant for other consumer groups, wait for earlier ones or cannot
     /// be decrypted, or an `autoAck` pop has lost its lease. The pop tries again.
     Skipped,
+    /// No message matched the group's filter. The pop tries again.
+    Filtered,
+    /// The cached filter of this group is outdated.
+    Outdated(GroupId),
 }
 
 impl Deliverer {
@@ -91,11 +99,21 @@ impl Deliverer {
             return served;
         }
         let Some(first) = claims.spans.first() else { return Ok(Served::Nothing) };
-        if first.claimed.lease_id.is_unordered() {
-            return Box::pin(self.serve_unordered(request, claims)).await;
+        let is_unordered = first.claimed.lease_id.is_unordered();
+        if !is_unordered {
+            claims.drop_superseded();
         }
-        claims.drop_superseded();
-        let (mut delivered, held, bytes) = self.read(request, std::mem::take(&mut claims.spans)).await?;
+        let mut segments = None;
+        if let Some(wanted) = claims.wanted.take() {
+            match Box::pin(self.apply_filter(request, &mut claims, wanted)).await? {
+                Filtered::Kept(kept) => segments = Some(kept),
+                Filtered::Ended(served) => return Ok(served),
+            }
+        }
+        if is_unordered {
+            return Box::pin(self.serve_unordered(request, claims, segments)).await;
+        }
+        let (mut delivered, held, bytes) = self.read(request, std::mem::take(&mut claims.spans), segments).await?;
         let lacks_key = delivered.iter().any(|part| part.is_before_undecryptable);
         let may_skip = delivered.iter().any(|part| part.skipped.is_some() || part.has_replays);
         if may_skip && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {
@@ -134,11 +152,16 @@ impl Deliverer {
     }
 
     /// Like [`Deliverer::serve`], but each message has its own lease, so any of them can leave the delivery.
-    async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims) -> BrokerResult<Served> {
+    async fn serve_unordered(
+        &self,
+        request: &PopRequest,
+        mut claims: Claims,
+        mut segments: Option<Segments>,
+    ) -> BrokerResult<Served> {
         let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
         let mut deliverable = Deliverable::new();
         let (mut delivered, held, bytes) = loop {
-            let (mut delivered, held, bytes) = self.read(request, spans).await?;
+            let (mut delivered, held, bytes) = self.read(request, spans, segments.take()).await?;
             if delivered.iter().any(Delivered::has_hidden) && std::mem::take(&mut may_hide) {
                 drop(held);
                 let leased = delivered.into_iter().map(|part| part.span).collect();
@@ -175,8 +198,21 @@ impl Deliverer {
         self.grant(request, delivered, claims.leases, held).await
     }
 
-    /// Reads the leased messages, unless their claims have returned them. Also returns the memory that is held for
-    /// their segments, and the size of those.
+    /// Reads the segments of the leased messages, unless their claims have returned them.
+    async fn fetch(&self, leased: &mut [ClaimedSpan], bytes_max: Option<usize>) -> BrokerResult<Segments> {
+        let spans = delivery::spans(leased);
+        let prefetched = leased.iter().any(|span| !span.claimed.segments.is_empty()).then(|| {
+            let segments: Vec<_> = leased.iter_mut().map(|span| std::mem::take(&mut span.claimed.segments)).collect();
+            self.reads.read_prefetched(&spans, &segments)
+        });
+        match prefetched.flatten() {
+            Some(segments) => Ok(segments),
+            None => self.reads.read(&spans, bytes_max).await,
+        }
+    }
+
+    /// Extracts the leased messages, and reads their `segments` unless they are given. Also returns the memory that is held
+    /// for the segments, and the size of those.
     ///
     /// A partition's messages end before the first that this broker cannot decrypt. The partition is then barred here
     /// for a few seconds, which leaves it to the brokers that have the key.
@@ -184,15 +220,11 @@ impl Deliverer {
         &self,
         request: &PopRequest,
         mut leased: Vec<ClaimedSpan>,
+        segments: Option<Segments>,
     ) -> BrokerResult<(Vec<Delivered>, Option<Held>, usize)> {
-        let spans = delivery::spans(&leased);
-        let prefetched = leased.iter().any(|span| !span.claimed.segments.is_empty()).then(|| {
-            let segments: Vec<_> = leased.iter_mut().map(|span| std::mem::take(&mut span.claimed.segments)).collect();
-            self.reads.read_prefetched(&spans, &segments)
-        });
-        let Segments { by_span, held, bytes } = match prefetched.flatten() {
+        let Segments { by_span, held, bytes } = match segments {
             Some(segments) => segments,
-            None => self.reads.read(&spans, request.worker.bytes_max).await?,
+            None => self.fetch(&mut leased, request.worker.bytes_max).await?,
         };
         let encrypted_bytes = if leased.iter().any(|span| span.queue.options.encryption_enabled) { bytes } else { 0 };
         let (bytes_max, asked) = (self.reads.bytes_max(), request.worker.bytes_max);
@@ -201,7 +233,7 @@ impl Deliverer {
         if delivered.iter().any(|part| part.has_replays) && Box::pin(self.skipping.find_hidden(&mut delivered)).await? {
             drop(held);
             let leased = delivered.into_iter().map(|part| part.span).collect();
-            return Box::pin(self.read(request, leased)).await;
+            return Box::pin(self.read(request, leased, None)).await;
         }
         for Delivered { span, .. } in delivered.iter().filter(|part| part.is_before_undecryptable) {
             self.encryption.report_missing_key(span.queue.qualified_name());

@@ -86,6 +86,8 @@ pub(super) struct EmptyPoll {
     pub again_after: Option<Duration>,
     /// The terms on which a push can lease new messages to the pop while it waits.
     pub terms: Option<LeaseTerms>,
+    /// Whether the poll has stopped skipping filtered messages before it reached their end.
+    pub has_unread: bool,
 }
 
 /// A waiting pop. If it is dropped before it has collected a lease from a push, that lease is released.

@@ -16,18 +16,19 @@ use chrono::TimeDelta;
 use tokio_util::sync::CancellationToken;
 
 use super::by_label::{self, Discovery};
-use super::claim::{Claims, Leaser, Source, check_conflation};
+use super::claim::{Claims, Leaser, Source, check_conflation, check_filter_allowed, refuse_filter};
 use super::deliver::{Deliverer, Served};
 use super::delivery::ClaimedSpan;
 use super::limits::Budget;
 use super::meter::{count_by_queue, meter};
 use super::request::{PopRequest, Scope};
-use super::response::Popped;
+use super::response::{Popped, Unfinished};
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::activity::counters::Activity;
 use crate::broker::activity::recent_pops::PopKey;
 use crate::broker::autopilot::{Autopilot, Chosen};
-use crate::broker::catalog::groups::{GroupDirectory, Policy, Subscriber};
+use crate::broker::catalog::filter::FilterError;
+use crate::broker::catalog::groups::{Group, GroupDirectory, Policy, Subscriber};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
@@ -37,7 +38,7 @@ use crate::config::SubscriptionMode;
 use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId, QueueName};
 use crate::pinning;
 use crate::store::Store;
-use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
+use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
 pub use call::PopCall;
 use call::{EmptyPoll, Waiting};
@@ -45,9 +46,11 @@ pub use partition_lookups::PartitionLookups;
 
 /// A pop fails once this many attempts in one poll have found that its consumer group or queue was deleted.
 const GONE_MAX: usize = 8;
-/// A pop skips dead letters that were replayed for other consumer groups. After skipping for this long, it reports that
-/// it found no messages.
+/// A pop skips filtered messages, and dead letters that were replayed for other consumer groups. After skipping for this
+/// long, it reports that it found no messages.
 const SKIPPING_MAX: Duration = Duration::from_secs(5);
+/// A long poll stops skipping filtered messages at its deadline, but not before this time.
+const FILTERING_MIN: Duration = Duration::from_millis(100);
 /// How often a long poll tries again during the group's first scan, so that a failed scan is resumed.
 const SCAN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A margin for clock adjustments, which can give a message an earlier timestamp than its queue.
@@ -89,6 +92,8 @@ enum Attempt {
     /// The attempt found only dead letters that were replayed for other consumer groups, and skipped them, or it
     /// lost the lease of an `autoAck` pop. More messages may follow.
     Skipped(Policy),
+    /// The attempt has completed messages that do not match the group's filter. More messages may follow.
+    Filtered(Policy),
 }
 
 impl Attempt {
@@ -206,7 +211,7 @@ impl PopPath {
         if request.wants_details && empty.groups.iter().any(|group| group.has_barred()) {
             return Err(BrokerError::MissingKey);
         }
-        let mut unfinished = call.unstored;
+        let mut unfinished = call.unstored.map(|found| if empty.has_unread { Unfinished::Arriving } else { found });
         if let Some(found) = &mut unfinished {
             let queues = Box::pin(self.queue_ids(&request.scope)).await?;
             *found =
@@ -247,6 +252,15 @@ impl PopPath {
                     }
                 }
                 Attempt::StaleCache => gone += 1,
+                Attempt::Filtered(policy) => {
+                    let is_due = call.request.wait && call.is_last_poll() || self.stop.is_cancelled();
+                    let time_max = if is_due { FILTERING_MIN } else { SKIPPING_MAX };
+                    if skipping_since.get_or_insert_with(Instant::now).elapsed() > time_max {
+                        let again_after = Some(Duration::ZERO);
+                        let empty = EmptyPoll { policy, again_after, has_unread: true, ..EmptyPoll::default() };
+                        return Ok(PollResult::Empty(empty));
+                    }
+                }
                 Attempt::Skipped(policy) => {
                     if let Some((since, _)) = &auto_acking {
                         self.auto_ack_lease.record_loss(since.elapsed());
@@ -275,7 +289,9 @@ impl PopPath {
         let Some(mut queue) = self.find_queue(&call.request, name, is_first).await? else {
             return Ok(without_queue(name.clone(), call));
         };
-        let Some(row) = self.register_group(call, &queue).await? else { return Ok(Attempt::StaleCache) };
+        let Some(Group { row, filter }) = self.register_group(call, &queue).await? else {
+            return Ok(Attempt::StaleCache);
+        };
         let (request, policy) = (&call.request, Policy::of(call.request.conflation, row.conflation));
         if request.declines(policy) {
             return Ok(Attempt::without_messages(policy));
@@ -292,7 +308,14 @@ impl PopPath {
             queue = Box::pin(self.wait_for_batch(call, queue, &group, budget, row.conflation)).await?;
         }
 
-        let source = Source { request, queue: &queue, group: &group, conflating: row.conflation, shared_lease: None };
+        let source = Source {
+            request,
+            queue: &queue,
+            group: &group,
+            conflating: row.conflation,
+            filter: filter.as_ref(),
+            shared_lease: None,
+        };
         let claims = self.lease(source, budget, call.timeout(), handed).await?;
         let gone = claims.gone;
         Ok(match (self.deliverer.serve(request, claims).await?, gone) {
@@ -301,7 +324,8 @@ impl PopPath {
                 Attempt::Served(Popped { delivery: Some(delivery), policy, chosen, unfinished: None })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
-            (Served::Nothing, Some(group)) => self.forget_groups(request, &[group]),
+            (Served::Filtered, _) => Attempt::Filtered(policy),
+            (Served::Outdated(group), _) | (Served::Nothing, Some(group)) => self.forget_groups(request, &[group]),
             (Served::Nothing, None) => {
                 let terms = self.leaser.hand_over_terms(source, budget);
                 let again_after = again_after.or((!group.is_scanned()).then_some(SCAN_POLL_INTERVAL));
@@ -329,7 +353,9 @@ impl PopPath {
         if request.guards_start() && self.groups.subscribed_to_label(labels, &request.group).is_none() {
             Box::pin(self.check_start(request)).await?;
         }
-        let (feed, stored) = Box::pin(self.discovery.subscribe(labels, &request.group, self.wanted(request))).await?;
+        let (feed, stored) =
+            Box::pin(self.discovery.subscribe(labels, &request.group, self.wanted(request), request.filter.as_ref()))
+                .await?;
         let policy = feed.policy(request.conflation, stored.conflation == Some(true));
         if request.declines(policy) {
             return Ok(Attempt::without_messages(policy));
@@ -346,7 +372,9 @@ impl PopPath {
                 delivery.higher_priority = higher_priority;
                 Attempt::Served(Popped { delivery: Some(delivery), policy, ..Popped::default() })
             }
+            (Served::Outdated(group), _) => self.forget_groups(request, &[group]),
             (_, Some(retry)) => retry,
+            (Served::Filtered, None) => Attempt::Filtered(policy),
             (Served::Skipped, None) => Attempt::Skipped(policy),
             (Served::Nothing, None) => Attempt::Nothing(EmptyPoll { policy, feed: Some(feed), ..EmptyPoll::default() }),
         })
@@ -385,21 +413,30 @@ impl PopPath {
         self.queues.find_or_subscribe(name, &request.group, self.wanted(request), creates).await
     }
 
-    /// Finds the consumer group, and registers it on its first pop. Returns `None` if the cached queue was stale.
-    async fn register_group(&self, call: &mut PopCall, queue: &Queue) -> BrokerResult<Option<GroupRow>> {
+    /// Finds the consumer group, and registers it on its first pop. Returns `None` if the cached queue or filter was stale.
+    async fn register_group(&self, call: &mut PopCall, queue: &Queue) -> BrokerResult<Option<Group>> {
         check_conflation(queue, call.request.conflation == Some(true))?;
+        check_filter_allowed(&call.request, queue, false)?;
         if call.request.guards_start() && !self.groups.is_known_on(queue.id, &call.request.group) {
             Box::pin(self.check_start(&call.request)).await?;
         }
-        let Some(row) = self.groups.register(queue.id, &call.request.group, self.wanted_on(call, queue)).await? else {
+        let (request, wanted) = (&call.request, self.wanted_on(call, queue));
+        let Some(group) = self.groups.register(queue.id, &request.group, wanted, request.filter.as_ref()).await? else {
             self.queues.forget(queue.qualified_name());
             return Ok(None);
         };
+        if group.filter.is_some() && request.conflation == Some(true) {
+            return Err(FilterError::Conflation.into());
+        } else if !request.accepts(group.filter.as_deref()) {
+            Box::pin(refuse_filter(&self.store, request, queue, group.filter.as_deref())).await?;
+            self.groups.forget_groups(&[group.row.id]);
+            return Ok(None);
+        }
         call.registered_on = Some(queue.id);
         if queue.options.group_expiry_seconds > 0 {
-            Box::pin(self.groups.record_use(row.id, queue.options.group_expiry_seconds)).await?;
+            Box::pin(self.groups.record_use(group.row.id, queue.options.group_expiry_seconds)).await?;
         }
-        Ok(Some(row))
+        Ok(Some(group))
     }
 
     /// Returns the settings to store for a new consumer group: its start position, and whether it receives only the
@@ -534,9 +571,13 @@ impl PopPath {
         handed: Option<Box<Claims>>,
     ) -> BrokerResult<Claims> {
         let is_current = |span: &ClaimedSpan| Arc::ptr_eq(&span.queue, source.queue) && span.group == source.group.id;
-        if let Some(claims) = handed.filter(|claims| !source.conflating && claims.spans.first().is_some_and(is_current))
+        if let Some(mut claims) =
+            handed.filter(|claims| !source.conflating && claims.spans.first().is_some_and(is_current))
         {
             meter().handed_over();
+            if let Some(filter) = source.filter {
+                claims.expect_filter(0, filter, budget);
+            }
             return Ok(*claims);
         }
         source.shared_lease = self.leaser.shared_lease(source.request, budget.partitions, source.conflating);

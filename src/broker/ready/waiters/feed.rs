@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::label_order::{LabelOrder, Position, Rank, Sweep};
+use crate::broker::catalog::filter::GroupFilter;
 use crate::broker::catalog::groups::Policy;
 use crate::broker::ready::index::ReadyGroup;
 use crate::broker::ready::index::pops::Listener;
@@ -54,6 +55,7 @@ struct State {
 struct RegisteredQueue {
     group: Arc<ReadyGroup>,
     conflating: bool,
+    filter: Option<Arc<GroupFilter>>,
 }
 
 /// A queue that a pop tries.
@@ -62,6 +64,7 @@ pub struct Visit {
     pub group: Arc<ReadyGroup>,
     /// Whether the consumer group uses conflation on this queue.
     pub conflating: bool,
+    pub filter: Option<Arc<GroupFilter>>,
     position: Position,
 }
 
@@ -115,14 +118,20 @@ impl Feed {
 
     /// Records that the consumer group is registered on a queue, and starts listening for the queue's messages. Does
     /// nothing if the queue's `namespace` or `task` option no longer matches this feed's filter.
-    pub fn add_registered(self: &Arc<Feed>, queue: QueueId, group: Arc<ReadyGroup>, conflating: bool) {
+    pub fn add_registered(
+        self: &Arc<Feed>,
+        queue: QueueId,
+        group: Arc<ReadyGroup>,
+        conflating: bool,
+        filter: Option<Arc<GroupFilter>>,
+    ) {
         {
             let mut state = self.state.lock();
             if !state.remove_pending(queue) {
                 return;
             }
             state.conflating += usize::from(conflating);
-            state.registered.insert(queue, RegisteredQueue { group: group.clone(), conflating });
+            state.registered.insert(queue, RegisteredQueue { group: group.clone(), conflating, filter });
         }
         // A queue stays listed until its first scan has ended.
         let mut state = group.state();
@@ -149,7 +158,12 @@ impl Feed {
         let mut state = self.state.lock();
         let (queue, position) = state.ready.visit_next(sweep)?;
         let registered = state.registered.get(&queue)?;
-        Some(Visit { group: registered.group.clone(), conflating: registered.conflating, position })
+        Some(Visit {
+            group: registered.group.clone(),
+            conflating: registered.conflating,
+            filter: registered.filter.clone(),
+            position,
+        })
     }
 
     /// Records that the pop has got messages from the queue that it visited last.
@@ -288,7 +302,7 @@ mod tests {
     fn registered(feed: &Arc<Feed>, queue: i32) -> Arc<ReadyGroup> {
         let group = ReadyGroup::new(QueueId(queue), GroupId(queue), None, None);
         group.set_scanned();
-        feed.add_registered(QueueId(queue), group.clone(), false);
+        feed.add_registered(QueueId(queue), group.clone(), false, None);
         group
     }
 
@@ -325,7 +339,7 @@ mod tests {
         let feed = feed(1);
         let group = ReadyGroup::new(QueueId(0), GroupId(0), None, None);
         group.state().mark(PartitionId(1));
-        feed.add_registered(QueueId(0), group, false);
+        feed.add_registered(QueueId(0), group, false, None);
         assert_eq!(visit(&feed), Some(0));
     }
 
@@ -333,7 +347,7 @@ mod tests {
     fn a_queue_stays_listed_until_its_first_scan_ends() {
         let feed = feed(1);
         let group = ReadyGroup::new(QueueId(0), GroupId(0), None, None);
-        feed.add_registered(QueueId(0), group.clone(), false);
+        feed.add_registered(QueueId(0), group.clone(), false, None);
         assert_eq!((visit(&feed), feed.ready()), (None, 1));
         group.set_scanned();
         assert_eq!((visit(&feed), feed.ready()), (None, 0));
@@ -352,7 +366,7 @@ mod tests {
         assert_eq!(feed.ready(), 0, "it does not carry the label any more");
         labelled(&feed, 0, "ns", "");
         assert_eq!(feed.pending(9), [QueueId(0)]);
-        feed.add_registered(QueueId(0), group, false);
+        feed.add_registered(QueueId(0), group, false, None);
         assert_eq!(visit(&feed), Some(0));
     }
 
@@ -375,7 +389,7 @@ mod tests {
         group.state().mark(PartitionId(1));
         group.state().close();
         assert_eq!((feed.ready(), feed.pending(9)), (0, vec![QueueId(0), QueueId(1)]));
-        feed.add_registered(QueueId(0), group, false);
+        feed.add_registered(QueueId(0), group, false, None);
         assert_eq!(feed.pending(9), [QueueId(0), QueueId(1)], "one that is closed is not kept");
     }
 

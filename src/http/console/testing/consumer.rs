@@ -155,6 +155,7 @@ async fn receive(
         lease_seconds: Some(LEASE_SECONDS),
         subscription: Subscription { mode: Some("all".to_owned()), from },
         conflation: None,
+        filter: None,
         wants_details: false,
         fallback_deliveries_max: 0,
         low_priority_batch: None,

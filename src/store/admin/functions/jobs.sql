@@ -35,7 +35,8 @@ LANGUAGE sql STABLE AS $$
             SELECT o, o = coalesce(min(o) FILTER (WHERE o = c.failed) OVER (), min(o) OVER ()) AS is_failed
             FROM generate_series(greatest(c.first, CASE WHEN conflates THEN c.last END), least(coalesce(c.last, c.committed + 1), stored_to)) o
             WHERE c.handed_out IS NULL
-                AND (SELECT queen.hides(group_name, hidden_from, reader_name) FROM queen.group_replays WHERE partition_id = part AND log_offset = o) IS NOT TRUE) m
+                AND (SELECT queen.hides(group_name, hidden_from, reader_name) FROM queen.group_replays WHERE partition_id = part AND log_offset = o) IS NOT TRUE
+                AND (o = ANY ((SELECT queen.filtered_offsets(part, reader, c.first, c.last) WHERE c.filtered IS NOT NULL)::bigint[])) IS NOT TRUE) m
         WHERE o BETWEEN low AND high) j
     WHERE c.batch_retry_count > 0 OR num_nonnulls(c.handed_out, c.last, c.not_before, c.failed) > 0
 $$;
@@ -112,8 +113,10 @@ BEGIN
             RETURN;
         END IF;
         keeps_rest := takes_batch AND c.worker_id IN (lease, taken_lease) AND c.batch_end - target > (
-            SELECT count(*) FROM queen.group_replays
-            WHERE partition_id = part AND log_offset BETWEEN target + 1 AND c.batch_end AND queen.hides(group_name, hidden_from, reader_name));
+            SELECT count(*) FROM (
+                SELECT log_offset FROM queen.group_replays
+                WHERE partition_id = part AND log_offset BETWEEN target + 1 AND c.batch_end AND queen.hides(group_name, hidden_from, reader_name)
+                UNION SELECT unnest(queen.filtered_offsets(part, reader, target + 1, c.batch_end))) hidden);
         IF keeps_rest THEN
             UPDATE queen.log_consumers SET released_end = greatest(released_end, batch_end), worker_id = taken_lease,
                 lease_expires_at = at + interval '1 minute', lease_acquired_at = at

@@ -9,10 +9,11 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock_shared(hashtext('queen.subscriptions'));
     WITH s AS (DELETE FROM queen.queue_subscriptions WHERE tenant = NEW.tenant AND queue_name = NEW.name RETURNING *)
-    INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, conflation_open, subscription_snapshot)
+    INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, conflation_open, filter_open,
+        subscription_snapshot)
     SELECT NEW.id, s.group_name, s.mode,
         CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at ELSE NEW.created_at - interval '1 minute' END,
-        clock_timestamp(), coalesce(s.conflation, false), s.conflation IS NULL,
+        clock_timestamp(), coalesce(s.conflation, false), s.conflation IS NULL, true,
         queen.subscription_snapshot(NEW.tenant, NEW.name, NEW.namespace, NEW.task, s.group_name)
     FROM s ON CONFLICT (queue_id, name) DO NOTHING;
     RETURN NULL;
@@ -26,11 +27,11 @@ EXECUTE FUNCTION queen.register_waiting_groups();
 -- skipped before the insertion, because ON CONFLICT would use up a 32-bit id for each.
 CREATE OR REPLACE FUNCTION queen.register_label_groups() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, subscription_snapshot)
+    INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, filter_open, subscription_snapshot)
     SELECT DISTINCT ON (s.group_name) NEW.id, s.group_name, s.mode,
         CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at
              WHEN TG_OP = 'INSERT' THEN NEW.created_at - interval '1 minute' ELSE clock_timestamp() END,
-        CASE WHEN TG_OP = 'UPDATE' THEN pg_current_snapshot() END, clock_timestamp(), s.conflation,
+        CASE WHEN TG_OP = 'UPDATE' THEN pg_current_snapshot() END, clock_timestamp(), s.conflation, true,
         CASE WHEN TG_OP = 'INSERT' THEN queen.subscription_snapshot(NEW.tenant, NEW.name, NEW.namespace, NEW.task, s.group_name) END
     FROM (VALUES (NEW.namespace, ''), ('', NEW.task), (NEW.namespace, NEW.task)) AS label (namespace, task)
     JOIN queen.label_subscriptions s
