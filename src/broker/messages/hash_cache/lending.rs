@@ -2,11 +2,9 @@
 //!
 //! The owner simply lacks these partitions meanwhile, so it stays correct even if they never come back.
 
-use std::cmp::Reverse;
 use std::time::Instant;
 
 use super::DedupMemory;
-use super::partition::PartitionHashes;
 use crate::ids::{PartitionId, TransactionHash};
 
 /// The state of the lending cache at the time of the loan.
@@ -54,15 +52,5 @@ impl DedupMemory {
         }
         drop(lent);
         self.trim(now);
-    }
-
-    fn put(&mut self, partition: PartitionId, memory: PartitionHashes) {
-        self.forget(partition);
-        self.entries += memory.len();
-        if memory.len() > self.budget.block_ids {
-            self.large.insert(partition);
-        }
-        self.expiry.push(Reverse((memory.expires(), partition)));
-        self.partitions.insert(partition, memory);
     }
 }

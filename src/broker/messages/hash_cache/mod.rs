@@ -23,7 +23,7 @@
 //! # Staying small
 //!
 //! - The keys of a partition are kept in blocks. A block is closed once per window, so a key stays for one to two
-//!   windows. A partition without pushes is dropped a minute after its window.
+//!   windows. A partition without pushes is dropped about a minute after its window.
 //! - A key that is a UUIDv7 created about when it was stored is called *dated*. Its timestamp tells where in the log to search, so
 //!   dated keys are cached for at most a minute (`recent.rs`). An older one is looked up in PostgreSQL by its timestamp
 //!   ([`DedupMemory::dated_since`]).
@@ -39,8 +39,7 @@ mod recent;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -61,7 +60,9 @@ use recent::Recent;
 /// The approximate memory of one cached key, including its offset and unused table capacity.
 const ENTRY_BYTES: usize = 24;
 /// The approximate memory of one cached partition, excluding its keys.
-const PARTITION_BYTES: usize = 176;
+const PARTITION_BYTES: usize = 160;
+/// The number of partitions that are checked for expiry in each second with a write. That takes about a millisecond.
+const SWEPT_PER_SECOND: usize = 32_768;
 /// A partition that was not written for this long is evicted to free space for the older keys of another.
 const IDLE_SECONDS: u32 = 60;
 /// Keys are cached for this much longer than the deduplication window, because the broker's and the database's clocks
@@ -73,16 +74,6 @@ pub const CLOCK_SLACK: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Second(u32);
 
-impl Second {
-    fn instant(self, made: Instant) -> Instant {
-        made + Duration::from_secs(u64::from(self.0))
-    }
-
-    fn is_ahead_of(self, made: Instant, now: Instant) -> bool {
-        self.instant(made) > now
-    }
-}
-
 /// A cache of the deduplication keys of recent messages. Each task that writes messages has its own.
 #[derive(Debug)]
 pub struct DedupMemory {
@@ -91,8 +82,9 @@ pub struct DedupMemory {
     /// The partitions that have grown beyond one block. There can be only a few dozen.
     large: BTreeSet<PartitionId>,
     recent: Recent,
-    /// Ordered by time, so that a queue with a long window does not delay the expiry of the others.
-    expiry: BinaryHeap<Reverse<(Second, PartitionId)>>,
+    /// When expired partitions were last dropped, and the number of entries that their sweep has yet to visit.
+    swept: Second,
+    unswept: usize,
     /// How many times the database had restarted or failed over when the cached keys were read.
     generation: u64,
     /// The latest time that the database's clock has shown.
@@ -130,7 +122,8 @@ impl DedupMemory {
             partitions: IndexMap::default(),
             large: BTreeSet::new(),
             recent: Recent::new(Instant::now()),
-            expiry: BinaryHeap::new(),
+            swept: Second(0),
+            unswept: 0,
             generation: 0,
             clock: DateTime::<Utc>::MIN_UTC,
             latest: DateTime::<Utc>::MIN_UTC,
@@ -168,7 +161,6 @@ impl DedupMemory {
         self.partitions.clear();
         self.large.clear();
         self.recent = Recent::new(Instant::now());
-        self.expiry.clear();
         self.entries = 0;
         (self.clock, self.latest) = (clock, DateTime::<Utc>::MIN_UTC);
         self.resets += 1;
@@ -187,10 +179,18 @@ impl DedupMemory {
 
     /// Starts an empty cache entry for a partition, replacing any existing one.
     pub fn start(&mut self, partition: PartitionId, lookback: Duration, now: Instant) {
-        self.forget(partition);
-        let memory = PartitionHashes::new(self.second(now), ttl_seconds(lookback));
-        self.expiry.push(Reverse((memory.expires(), partition)));
-        self.partitions.insert(partition, memory);
+        self.put(partition, PartitionHashes::new(self.second(now), ttl_seconds(lookback)));
+    }
+
+    /// Adds or replaces a partition's entry.
+    fn put(&mut self, partition: PartitionId, memory: PartitionHashes) {
+        self.entries += memory.len();
+        if memory.len() > self.budget.block_ids {
+            self.large.insert(partition);
+        }
+        if let Some(replaced) = self.partitions.insert(partition, memory) {
+            self.entries = self.entries.saturating_sub(replaced.len());
+        }
     }
 
     /// Caches the key hashes of a segment that was committed at `at`. `made` is the range of timestamps in its UUIDv7
@@ -303,17 +303,7 @@ impl DedupMemory {
             return self.count();
         }
         self.recent.rotate(now, self.budget.dated_block_min());
-        while self.expiry.peek().is_some_and(|Reverse((at, _))| !at.is_ahead_of(self.made, now)) {
-            let Some(Reverse((_, partition))) = self.expiry.pop() else { break };
-            let Some(memory) = self.partitions.get(&partition) else { continue };
-            let expires = memory.expires();
-            if expires.is_ahead_of(self.made, now) {
-                self.expiry.push(Reverse((expires, partition)));
-            } else {
-                self.forget(partition);
-            }
-        }
-        self.shrink();
+        self.sweep(now);
         while !self.has_room_for(0) {
             if self.recent.len() * ENTRY_BYTES > self.counted / 2 {
                 self.recent.drop_oldest(now);
@@ -324,20 +314,26 @@ impl DedupMemory {
         }
     }
 
-    /// Releases excess capacity after the number of cached partitions has dropped.
-    fn shrink(&mut self) {
+    /// Drops the expired ones among the next partitions, once a second. A queue of expiry times would cost each of a
+    /// fleet's messages several cache misses, whereas this reads memory in order.
+    fn sweep(&mut self, now: Instant) {
         const CAPACITY_MIN: usize = 4096;
+        let this_second = self.second(now);
+        if std::mem::replace(&mut self.swept, this_second) == this_second {
+            return;
+        }
+        let end = if self.unswept == 0 { self.partitions.len() } else { self.unswept };
+        self.unswept = end.saturating_sub(SWEPT_PER_SECOND);
+        // A removal moves the last entry, which a backward sweep has already passed.
+        for index in (self.unswept..end).rev() {
+            if let Some((&partition, memory)) = self.partitions.get_index(index)
+                && memory.expires() < this_second
+            {
+                self.forget(partition);
+            }
+        }
         if self.partitions.capacity() > CAPACITY_MIN.max(4 * self.partitions.len()) {
             self.partitions.shrink_to(2 * self.partitions.len());
-        }
-        // A partition that was evicted and cached again has duplicate entries in the expiry queue, so rebuild the queue
-        // when it gets too long.
-        if self.expiry.len() > CAPACITY_MIN.max(4 * self.partitions.len()) {
-            self.expiry =
-                self.partitions.iter().map(|(partition, memory)| Reverse((memory.expires(), *partition))).collect();
-        }
-        if self.expiry.capacity() > CAPACITY_MIN.max(4 * self.expiry.len()) {
-            self.expiry.shrink_to(2 * self.expiry.len());
         }
     }
 

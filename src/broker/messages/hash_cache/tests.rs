@@ -67,7 +67,7 @@ fn read_from(log: &[(StoredHashes, DateTime<Utc>)], read: HashesSince) -> Hashes
 }
 
 /// The constant `PARTITION_BYTES` estimates the memory of one cached partition. It must cover a `PartitionHashes` and
-/// its entries in the map and the expiry queue.
+/// its entry in the map.
 #[test]
 fn a_partition_is_small() {
     assert_eq!(size_of::<PartitionHashes>(), 112);
@@ -403,6 +403,18 @@ fn a_long_window_does_not_delay_the_expiry_of_other_partitions() {
     memory.start(P, seconds(60), now);
     memory.trim(now + seconds(125));
     assert_eq!(memory.bytes(), PARTITION_BYTES);
+}
+
+#[test]
+fn a_large_cache_expires_in_steps() {
+    let (mut memory, now) = (DedupMemory::new(&DedupBudget::new(1 << 30)), Instant::now());
+    for id in 0..2 * SWEPT_PER_SECOND as i64 {
+        memory.start(PartitionId(id), seconds(if id % 2 == 0 { 60 } else { 3600 }), now);
+    }
+    for (second, left) in [(125, 3), (125, 3), (126, 2), (127, 2)] {
+        memory.trim(now + seconds(second));
+        assert_eq!(memory.partitions.len(), left * SWEPT_PER_SECOND / 2);
+    }
 }
 
 #[test]
