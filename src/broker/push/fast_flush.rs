@@ -17,6 +17,9 @@ use crate::store::{Store, StoreError, StoreResult};
 /// The size limit for pushes that are stored with one compare-and-set statement. Larger writes use a normal
 /// transaction, because PostgreSQL buffers the statement's rows and spills them to disk above `work_mem`.
 const BYTES_MAX: usize = 2 << 20;
+/// A flush with this many cached partitions may wait for the read of a few others. Among so many, nearly every flush of
+/// a fleet has one that is not cached.
+const UNDIVIDED_MIN: usize = 16;
 
 /// The result of one guarded statement.
 #[derive(Debug)]
@@ -40,7 +43,7 @@ pub(super) enum Attempt {
 }
 
 /// Stores as many of `batches` as possible with one compare-and-set statement, and leaves the rest in `batches`. Returns
-/// [`Attempt::Mixed`] if the caches suffice for at least `cached_min` of them, but not for all.
+/// [`Attempt::Mixed`] if the caches suffice for at least `cached_min` of them, and the others would delay these.
 pub(super) async fn flush(
     store: &Store,
     ready: &ReadyIndex,
@@ -57,14 +60,18 @@ pub(super) async fn flush(
     let cached = included.iter().flatten().count();
     // An uncached partition may be new, and the statement that creates it would fail for those that others have written.
     let cached_min = cached_min.map(|min| if append.is_shared() { min.min(1) } else { min });
-    if cached_min.is_some_and(|min| (min..batches.len()).contains(&cached)) {
-        return Ok(Attempt::Mixed(included.iter().map(Option::is_none).collect()));
+    let is_mixed = cached_min.is_some_and(|min| (min..batches.len()).contains(&cached));
+    let divide = |included: &[Option<usize>]| Attempt::Mixed(included.iter().map(Option::is_none).collect());
+    if is_mixed && (cached < UNDIVIDED_MIN || append.is_shared() || !all_wait_for_a_read(&append, batches, &included)) {
+        return Ok(divide(&included));
     }
     let has_read = cached < batches.len() && Box::pin(include_read(store, &mut append, batches, &mut included)).await?;
+    // The cached partitions of a mixed flush were not read.
+    let has_read = has_read && !is_mixed;
     // Send the compare-and-set statement only if it can store most of the partitions. The rest need a normal
     // transaction anyway, and adding a few partitions to that transaction costs little.
     if 2 * included.iter().flatten().count() <= batches.len() {
-        return Ok(Attempt::Declined);
+        return Ok(if is_mixed { divide(&included) } else { Attempt::Declined });
     }
     let mut outcomes: Vec<Vec<JobOutcome>> = Vec::with_capacity(batches.len());
     long_work::on_bytes(bytes, || {
@@ -157,6 +164,20 @@ fn include_cached(append: &mut GuardedAppend<'_>, batches: &[PartitionBatch]) ->
     included
 }
 
+/// Whether the partitions that are not `included` need only a read, and every request has one of them. Dividing such a
+/// flush would double its statements and those of its acks, and let no request finish earlier.
+fn all_wait_for_a_read(append: &GuardedAppend<'_>, batches: &[PartitionBatch], included: &[Option<usize>]) -> bool {
+    let each = || batches.iter().zip(included);
+    let unread: Vec<&PartitionBatch> = each().filter(|(_, nth)| nth.is_none()).map(|(batch, _)| batch).collect();
+    let waits = |job: &PushJob| unread.iter().flat_map(|batch| &batch.jobs).any(|other| other.held.is_same(&job.held));
+    each().filter(|(_, nth)| nth.is_some()).flat_map(|(batch, _)| &batch.jobs).all(waits)
+        && unread.iter().all(|batch| needs_only_a_read(append, batch))
+}
+
+fn needs_only_a_read(append: &GuardedAppend<'_>, batch: &PartitionBatch) -> bool {
+    is_plain(batch) && append.is_worth_reading(&batch.key)
+}
+
 /// Reads the partitions that are not yet `included`, and adds them to the statement. Returns whether it has read them.
 async fn include_read(
     store: &Store,
@@ -166,7 +187,7 @@ async fn include_read(
 ) -> StoreResult<bool> {
     let unread: Vec<_> = batches.iter().zip(included).filter(|(_, nth)| nth.is_none()).collect();
     // If a transaction follows anyway, it can take the uncached partitions without a further round trip.
-    if unread.iter().any(|(batch, _)| !is_plain(batch) || !append.is_worth_reading(&batch.key)) {
+    if !unread.iter().all(|(batch, _)| needs_only_a_read(append, batch)) {
         return Ok(false);
     }
     let keys: Vec<_> = unread.iter().map(|(batch, _)| &batch.key).collect();

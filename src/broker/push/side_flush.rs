@@ -2,7 +2,9 @@
 //!
 //! A partition needs a read or a lock if it is not cached, or if a message may be a duplicate. When such partitions share
 //! a flush with cached ones, the worker moves them to a *side flush*, which runs concurrently and borrows their part of
-//! the caches. A worker has at most one side flush. Later pushes to its partitions wait for it, which keeps their order.
+//! the caches, unless the flush is wide and every request has to wait for a read anyway.
+//!
+//! A worker has at most one side flush. Later pushes to its partitions wait for it, which keeps their order.
 
 use std::time::Instant;
 

@@ -90,3 +90,25 @@ async fn a_missing_cursor_adds_one_round_trip() {
     assert!(broker.pop(&Pop::queue("q").group("g").set("subscriptionMode", "new")).await.ids().is_empty());
     assert_eq!(round_trips(&broker, &proxy, "p", "a").await, 3);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_to_many_partitions_is_one_append_even_if_some_are_uncached_or_emptied() {
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let broker = Broker::tuned(&proxy.url, |config| config.push.fusion_shards = 1).await;
+    let statements = async |partitions: usize| {
+        let before = proxy.message_statements();
+        let items: Vec<_> =
+            (0..partitions).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect();
+        assert!(broker.push(json!(items)).await.iter().all(|item| item.status == "queued"));
+        proxy.message_statements() - before
+    };
+    assert_eq!(statements(30).await, 2, "a read and an append");
+    assert_eq!(statements(32).await, 2, "two partitions are not cached");
+    db.execute(
+        "WITH p AS (UPDATE queen.log_partitions SET log_start = last_offset + 1 WHERE name = 'p7' RETURNING id)
+         DELETE FROM queen.log_segments WHERE partition_id IN (TABLE p)",
+    )
+    .await;
+    assert_eq!(statements(32).await, 1, "one partition was emptied");
+}

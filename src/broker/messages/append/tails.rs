@@ -24,8 +24,9 @@ use crate::store::messages::segments::NewSegment;
 const TAILS_MIN: usize = 32_768;
 /// The approximate memory of one cached partition.
 const TAIL_BYTES: usize = 104;
-/// A partition expires after this long without a write, or after its deduplication window if that is longer.
-const IDLE_SECONDS: i32 = 600;
+/// A partition expires after this long without a write, or after its deduplication window if that is longer. Devices
+/// often report minutes apart, and a single expired one adds a read to its whole push.
+const IDLE_SECONDS: i32 = 3600;
 /// A sweep for expired partitions has this many steps, with at least a second between them.
 const SWEEP_STEPS: usize = 64;
 /// A worker expects other writers until this many statements in a row have met none. Without peers, the other writers
@@ -245,7 +246,7 @@ mod tests {
             }
             assert_eq!((tails.by_key.len(), budget.used()), (TAILS_MIN + extra, extra * TAIL_BYTES));
         }
-        for (seconds, extra) in [(500, 1000), (700, 0)] {
+        for (seconds, extra) in [(3500, 1000), (3700, 0)] {
             memory.validate(0, 0, DateTime::from_timestamp(seconds, 0));
             for _ in 0..SWEEP_STEPS {
                 tails.expire(&memory, tails.sweep_due);

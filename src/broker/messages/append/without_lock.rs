@@ -6,7 +6,7 @@
 //! other writers are expected, a *shared append* checks their messages in PostgreSQL, and stores the new ones after them.
 //! All other cases, including a possible duplicate, use [`Append`](super::Append).
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
 use smallvec::SmallVec;
@@ -123,7 +123,7 @@ impl<'a> GuardedAppend<'a> {
         let mut rows = self.read_once(store, &wanted).await?;
         let (mut slots, mut again) = (Vec::new(), Vec::new());
         for (slot, (key, asked)) in rows.iter_mut().zip(wanted) {
-            let missing = slot.as_ref().and_then(|row| self.missing_hashes(row));
+            let missing = slot.as_ref().filter(|row| has_recent_keys(row)).and_then(|row| self.missing_hashes(row));
             if missing.is_some() && asked != missing {
                 slots.push(slot);
                 again.push((key, missing));
@@ -269,6 +269,11 @@ impl<'a> GuardedAppend<'a> {
         let appended = AppendedPartitions::new(landed);
         Ok(GuardedOutcome { shifts, appended, leased: commit.leased, placements: commit.placements })
     }
+}
+
+/// Whether a partition that was just read has messages within its deduplication window.
+fn has_recent_keys(row: &LockedPartition) -> bool {
+    row.last_write_at >= row.since(Duration::from_secs(row.window_seconds.unsigned_abs().into()) + CLOCK_SLACK)
 }
 
 fn first_id(segment: &NewSegment) -> Uuid {
