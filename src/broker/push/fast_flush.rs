@@ -1,5 +1,5 @@
-//! Stores pushes with a compare-and-set (the *guarded* statement), instead of locking the partitions first.
-//! `messages/append/without_lock.rs` explains when that is possible.
+//! Stores the pushes of a flush with one compare-and-set statement, instead of locking their partitions first. This file
+//! chooses which pushes take part, and `messages/append/without_lock.rs` explains when that is possible.
 
 use smallvec::SmallVec;
 

@@ -1,8 +1,23 @@
-//! The push path: stores a producer's messages, and responds after COMMIT.
+//! The push path: stores a producer's messages, and responds after COMMIT. `http/push.rs` decodes the request. Read this
+//! module in the order in which a push runs:
 //!
-//! This file gives each message an id, removes duplicates within the request, and groups the messages by partition.
-//! Each group becomes a job for the worker that owns its partition ([`shards`]), which stores the jobs of concurrent
-//! requests in one transaction ([`flush`]).
+//! 1. [`PushPath::push`] gives each message an id, removes duplicates within the request, and encodes the messages of
+//!    each partition as one job (`job.rs`).
+//! 2. `shards.rs` queues the job for the worker that owns its partition. The worker stores all waiting jobs in one
+//!    *flush*, and `Shard::try_flush` chooses between the next two steps.
+//! 3. `fast_flush.rs` stores nearly all jobs without a lock. `messages/append/without_lock.rs` checks them against the
+//!    caches, and `hand_over.rs` adds leases for waiting pops. `store/messages/append_statements.rs` then runs one
+//!    statement, usually `store/messages/sql/append_guarded.sql`.
+//! 4. `flush.rs` stores the rest in a transaction that locks its partitions (`messages/append/mod.rs`, and
+//!    `store/messages/segments.rs`). `side_flush.rs` runs such slow writes beside the others.
+//! 5. `Shard::committed` wakes the waiting consumers, and responds to the producers.
+//!
+//! | A new rule depends on | It belongs in |
+//! |---|---|
+//! | The request or a message's content | [`pack_group`] |
+//! | A queue option that must be current at the commit | `queen.expected_queues`, and `lock_partitions.sql` |
+//! | The partition's earlier messages | `messages/append/lookup.rs` |
+//! | Another table that changes with the messages | `flush.rs`, and `is_plain` in `fast_flush.rs` must refuse the job |
 //!
 //! If PostgreSQL is unavailable or push maintenance mode is on, messages go to the disk spool ([`spill`]), and are
 //! stored later ([`drain`]). To preserve order, later pushes to the same partition also go to the spool until then.
