@@ -1,3 +1,4 @@
+-- Reads the facts about the server and the role that `check.rs` judges.
 WITH me AS (
   SELECT r.oid AS role, d.oid AS database, r.rolsuper, r.rolconnlimit, d.datconnlimit
   FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()),

@@ -4,15 +4,19 @@
 pub mod reasons;
 
 use chrono::{DateTime, Utc};
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::query::QueryAs;
+use sqlx::{FromRow, Postgres};
 use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId, QueueId, TenantId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
-use crate::store::{Store, newest, optional_name};
+use crate::store::statement::sql_file;
 
 /// A stored dead letter. It can be deleted, but never changes.
-#[derive(Clone, Debug, sqlx::FromRow)]
+#[derive(Clone, Debug, FromRow)]
 pub struct DeadLetter {
     pub id: Uuid,
     #[sqlx(try_from = "Uuid")]
@@ -67,7 +71,7 @@ pub struct LetterPage {
 }
 
 /// The segment that contains a message, with the names needed to turn that message into a dead letter.
-#[derive(Clone, Debug, sqlx::FromRow)]
+#[derive(Clone, Debug, FromRow)]
 pub struct LetterSource {
     /// The offset of the segment's first message.
     #[sqlx(rename = "base_offset", try_from = "i64")]
@@ -122,132 +126,25 @@ impl NewDeadLetter {
     }
 }
 
-/// SQL for the column `original_id` of a dead letter: the producer's id if the message was a replay, and otherwise NULL.
-/// PostgreSQL cannot parse all of the headers, because their values may contain NUL.
-macro_rules! original_id {
-    () => {
-        r#"substring(headers FROM '"queen-original-transaction-id":("(?:[^"\\]|\\.)*")')::json #>> '{}' AS original_id"#
-    };
-}
-
-/// SQL for the table of the dead letters in the partitions `$ids`. It reads no others, and the caller sorts them.
-macro_rules! letters_in {
-    ($ids:literal) => {
-        concat!("(SELECT * FROM queen.dead_letters WHERE partition_id = ANY (", $ids, "::bigint[]) OFFSET 0)")
-    };
-}
-
-pub(in crate::store) use {letters_in, original_id};
-
+/// The columns of [`DeadLetter`].
 macro_rules! select_letters {
     ($rest:literal) => {
         concat!(
             "SELECT d.id, d.tenant, d.partition_id, d.queue_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, d.payload, \
-               coalesce(d.is_encrypted, true) AS is_encrypted, d.headers, d.reason, d.retry_count, d.failed_at FROM queen.dead_letters d ",
+               coalesce(d.is_encrypted, true) AS is_encrypted, d.headers, d.reason, d.retry_count, d.failed_at ",
             $rest
         )
     };
 }
 
-/// Selects the ids and sizes of one page of dead letters, without fetching payloads from the TOAST table. It leaves out
-/// the dead letters of deleted queues, which remain until the background removal reaches them.
-///
-/// `$key` is `queen.index_key` if the index that serves `$which` needs that spelling, and otherwise empty.
-macro_rules! page_of_letters {
-    ($table:expr, $which:literal, $key:literal) => {
-        concat!(
-            "SELECT l.id, l.failed_at, l.bytes, sum(l.bytes) OVER (ORDER BY l.failed_at DESC, l.id DESC) - l.bytes AS before \
-             FROM (SELECT d.id, d.failed_at, octet_length(d.payload)::bigint + octet_length(d.reason) + octet_length(d.transaction_id) \
-               + octet_length(d.queue_name) + octet_length(d.partition_name) + octet_length(d.group_name) \
-               + coalesce(octet_length(d.headers), 0) AS bytes \
-             FROM ",
-            $table,
-            " d WHERE ",
-            $which,
-            " AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
-              ORDER BY ", $key, "(d.failed_at) DESC, ", $key, "(d.id) DESC LIMIT $3 OFFSET $4) l"
-        )
-    };
-}
-
-/// Builds two SQL statements for one page of dead letters. The first returns the page's rows, and the second returns
-/// only their count and size.
-macro_rules! list_letters {
-    ($which:literal, $key:literal) => {
-        list_letters!("queen.dead_letters", $which, $key)
-    };
-    ($table:expr, $which:literal, $key:literal) => {
-        (
-            concat!(
-                "SELECT d.* FROM (",
-                page_of_letters!($table, $which, $key),
-                ") page CROSS JOIN LATERAL (",
-                select_letters!("WHERE d.id = page.id LIMIT 1"),
-                ") d WHERE page.before <= $5 ORDER BY page.failed_at DESC, page.id DESC"
-            ),
-            concat!(
-                "SELECT count(*), coalesce(sum(page.bytes) FILTER (WHERE page.before <= $5), 0)::bigint FROM (",
-                page_of_letters!($table, $which, $key),
-                ") page"
-            ),
-        )
-    };
-}
-
-/// Returns the SQL that lists a page of dead letters for this filter, and the SQL that computes the page's size. Each
-/// combination of filters has its own SQL, because each needs a different index.
-fn listing_of(filter: &LetterFilter) -> (&'static str, &'static str) {
-    match (filter.queue, &filter.group) {
-        _ if filter.partitions.is_some() => list_letters!(
-            letters_in!("$7"),
-            "d.tenant = $6 AND d.queue_id = coalesce($1, d.queue_id) AND d.group_name = coalesce($2, d.group_name)",
-            ""
-        ),
-        (None, None) => list_letters!("d.tenant = $6 AND $1::int IS NULL AND $2::text IS NULL", ""),
-        (Some(_), None) => list_letters!("d.queue_id = $1 AND (d.tenant = $6) IS TRUE AND $2::text IS NULL", ""),
-        (None, Some(_)) => {
-            list_letters!(
-                "queen.index_key(d.tenant) = $6 AND $1::int IS NULL AND queen.index_key(d.group_name) = $2",
-                "queen.index_key"
-            )
-        }
-        (Some(_), Some(_)) => {
-            list_letters!(
-                "queen.index_key(d.queue_id) = $1 AND (d.tenant = $6) IS TRUE AND queen.index_key(d.group_name) = $2",
-                "queen.index_key"
-            )
-        }
+impl LetterFilter {
+    fn query<T>(&self, sql: &'static str, page: &LetterPage) -> QueryAs<'static, Postgres, T, PgArguments>
+    where
+        T: for<'r> FromRow<'r, PgRow>,
+    {
+        let query = sqlx::query_as(sql).bind(self.queue.map(|queue| queue.0)).bind(self.group.clone());
+        query.bind(page.limit).bind(page.offset).bind(page.bytes_max).bind(self.tenant.0).bind(self.partitions.clone())
     }
-}
-
-macro_rules! purge_letters {
-    ($which:literal, $key:literal) => {
-        purge_letters!($which, $key, concat!("ORDER BY ", $key, "(failed_at), ", $key, "(id)"))
-    };
-    ($which:literal, $key:literal, $order:expr) => {
-        concat!(
-            "WITH until AS (SELECT coalesce($3, greatest(clock_timestamp(), ( \
-                 SELECT failed_at FROM queen.dead_letters WHERE ",
-            $which,
-            " ORDER BY ",
-            $key,
-            "(failed_at) DESC LIMIT 1))) AS at), \
-             found AS MATERIALIZED ( \
-                 SELECT id FROM queen.dead_letters WHERE ",
-            $which,
-            " AND ",
-            $key,
-            "(failed_at) <= (SELECT at FROM until) ",
-            $order,
-            " LIMIT $4), \
-             doomed AS MATERIALIZED ( \
-               SELECT ctid AS place FROM queen.dead_letters WHERE id = ANY (ARRAY(SELECT id FROM found)) \
-               ORDER BY id FOR UPDATE), \
-             gone AS ( \
-               DELETE FROM queen.dead_letters WHERE ctid = ANY (ARRAY(SELECT place FROM doomed)) RETURNING 1) \
-             SELECT (SELECT count(*) FROM gone), (SELECT count(*) FROM found) >= $4, (SELECT at FROM until)"
-        )
-    };
 }
 
 impl Store {
@@ -258,13 +155,9 @@ impl Store {
         queue: Option<&str>,
         name: &str,
     ) -> StoreResult<Vec<i64>> {
-        let sql = concat!(
-            "SELECT p.id FROM (SELECT id FROM queen.queues WHERE tenant = $1 AND ",
-            optional_name!("name", "$2"),
-            " OFFSET 0) q CROSS JOIN LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id AND",
-            newest!("name", "$3"),
-            ") p WHERE (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NOT NULL"
-        );
+        let sql = "SELECT p.id FROM (SELECT id FROM queen.queues WHERE tenant = $1 AND queen.matches_name(name, $2) OFFSET 0) q, \
+               queen.partition_by_name(q.id, $3) p \
+             WHERE (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NOT NULL";
         sqlx::query_scalar(sql)
             .bind(tenant.0)
             .bind(queue)
@@ -303,33 +196,20 @@ impl Store {
     /// Returns the row count and the size in bytes of a page of dead letters, without reading their payloads. The size
     /// covers only the rows that fit in `page.bytes_max`, while the count ignores that limit.
     pub async fn measure_dead_letters(&self, filter: &LetterFilter, page: &LetterPage) -> StoreResult<(usize, usize)> {
-        let (rows, bytes): (i64, i64) = sqlx::query_as(listing_of(filter).1)
-            .bind(filter.queue.map(|queue| queue.0))
-            .bind(filter.group.as_deref())
-            .bind(page.limit)
-            .bind(page.offset)
-            .bind(page.bytes_max)
-            .bind(filter.tenant.0)
-            .bind(&filter.partitions)
-            .fetch_one(&self.pool)
-            .timed("listing dead letters")
-            .await?;
+        let sql = "SELECT count(*), coalesce(sum(page.bytes) FILTER (WHERE page.before <= $5), 0)::bigint \
+             FROM queen.page_of_letters($1, $2, $3, $4, $6, $7) page";
+        let (rows, bytes) =
+            filter.query::<(i64, i64)>(sql, page).fetch_one(&self.pool).timed("listing dead letters").await?;
         Ok((usize::try_from(rows).unwrap_or(0), usize::try_from(bytes).unwrap_or(0)))
     }
 
     /// One page of dead letters, newest first.
     pub async fn list_dead_letters(&self, filter: &LetterFilter, page: &LetterPage) -> StoreResult<Vec<DeadLetter>> {
-        sqlx::query_as(listing_of(filter).0)
-            .bind(filter.queue.map(|queue| queue.0))
-            .bind(filter.group.as_deref())
-            .bind(page.limit)
-            .bind(page.offset)
-            .bind(page.bytes_max)
-            .bind(filter.tenant.0)
-            .bind(&filter.partitions)
-            .fetch_all(&self.pool)
-            .timed("listing dead letters")
-            .await
+        let sql = select_letters!(
+            "FROM queen.page_of_letters($1, $2, $3, $4, $6, $7) page, LATERAL (SELECT * FROM queen.dead_letters WHERE id = page.id LIMIT 1) d \
+             WHERE page.before <= $5 ORDER BY page.failed_at DESC, page.id DESC"
+        );
+        filter.query::<DeadLetter>(sql, page).fetch_all(&self.pool).timed("listing dead letters").await
     }
 
     /// Returns the size of a dead letter's payload and headers, or `None` if it does not exist.
@@ -356,15 +236,13 @@ impl Store {
     pub async fn find_dead_letter(&self, tenant: TenantId, address: &LetterAddress) -> StoreResult<Option<DeadLetter>> {
         let query = match address {
             LetterAddress::Id(id) => sqlx::query_as(select_letters!(
-                "WHERE (d.tenant = $1) IS TRUE AND d.id = $2 \
-                   AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL"
+                "FROM queen.live_letters() d WHERE (d.tenant = $1) IS TRUE AND d.id = $2"
             ))
             .bind(tenant.0)
             .bind(*id),
             LetterAddress::Message(partition, transaction) => sqlx::query_as(select_letters!(
-                "WHERE (d.tenant = $1) IS TRUE AND queen.index_key(d.partition_id) = $2 AND queen.index_key(d.transaction_id) = $3 \
-                   AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
-                 ORDER BY d.failed_at DESC, d.id DESC LIMIT 1"
+                "FROM queen.live_letters() d WHERE (d.tenant = $1) IS TRUE AND queen.index_key(d.partition_id) = $2 \
+                   AND queen.index_key(d.transaction_id) = $3 ORDER BY d.failed_at DESC, d.id DESC LIMIT 1"
             ))
             .bind(tenant.0)
             .bind(partition.0)
@@ -407,19 +285,7 @@ impl Store {
         until: Option<DateTime<Utc>>,
         rows_max: i64,
     ) -> StoreResult<(i64, bool, DateTime<Utc>)> {
-        let sql = match group {
-            // No index has the order of a partition's dead letters, and sorting them in each step would be quadratic.
-            _ if partition.is_some() => purge_letters!(
-                "partition_id = $5 AND (queue_id = $1 AND group_name = coalesce($2, group_name)) IS TRUE",
-                "greatest",
-                ""
-            ),
-            None => purge_letters!("queue_id = $1 AND $2::text IS NULL", ""),
-            Some(_) => {
-                purge_letters!("queen.index_key(queue_id) = $1 AND queen.index_key(group_name) = $2", "queen.index_key")
-            }
-        };
-        sqlx::query_as(sql)
+        sqlx::query_as(sql_file!("purge_letters"))
             .bind(queue.0)
             .bind(group)
             .bind(until)

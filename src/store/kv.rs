@@ -13,10 +13,9 @@ use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::messages::segments::AppendTx;
-use crate::store::names::{NameLock, record_deletions, row_named};
-use crate::store::old_versions::within;
+use crate::store::names::NameLock;
 use crate::store::row_addresses::RowAddress;
-use crate::store::tenant_states::tenant_works;
+use crate::store::statement::sql_file;
 
 /// Identifies a key within a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -132,67 +131,34 @@ pub struct Overdue {
 /// More characters than any key has, for building a string that sorts after every key.
 const LAST_KEY_CHARS: usize = 1025;
 
-/// Reads the keys `u`. `$lookup` is the part of a query, starting at `FROM`, that finds the row of one of them.
+/// Reads keys. `$bound` further limits the row versions that are read. No function can take its place, because the lookup must
+/// return `ctid`, and a second subquery would slow down every read even if it never ran.
 macro_rules! read_with {
-    ($lookup:expr) => {
+    ($bound:literal) => {
         concat!(
             "SELECT u.ord, statement_timestamp() AS now, k.place::text, CASE WHEN k.lives THEN k.version END AS version, k.expires_at, \
-               k.updated_at, octet_length(k.value) AS bytes, \
-               CASE WHEN k.lives AND u.value AND (u.capped IS NULL \
+               k.updated_at, octet_length(k.value) AS bytes, CASE WHEN k.lives AND u.value AND (u.capped IS NULL \
                  OR sum(octet_length(k.value)) FILTER (WHERE k.lives) OVER (PARTITION BY u.capped ORDER BY u.ord) - octet_length(k.value) < $7) \
-                 THEN k.value END AS value, \
-               CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
+                 THEN k.value END AS value, CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
              FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
                AS u (tenant, ns, key, value, capped, draws, ord) \
-             LEFT JOIN LATERAL (SELECT *, ctid AS place, expires_at IS NULL OR expires_at > statement_timestamp() AS lives",
-            $lookup,
-            ") k ON true"
+             LEFT JOIN LATERAL (SELECT *, ctid AS place, expires_at IS NULL OR expires_at > statement_timestamp() AS lives \
+               FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND key = u.key ",
+            $bound,
+            " ORDER BY row_id DESC LIMIT 1) k ON true"
         )
     };
 }
 
-const READ: &str =
-    read_with!(" FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND key = u.key ORDER BY row_id DESC LIMIT 1");
+const READ: &str = read_with!("");
 /// Returns the same as [`READ`]. Its extra lookup for each key pays only while vacuum is blocked.
-const READ_PAST_OLD_VERSIONS: &str = read_with!(row_named!(kv, "u"));
+const READ_PAST_OLD_VERSIONS: &str =
+    read_with!("AND row_id > coalesce((SELECT * FROM queen.last_deletion(u.tenant, 'kv', u.ns, u.key)), -1)");
 
-/// The parts that the writing statements share. Another key can reuse the address of a purged row, so the names are
-/// compared too, in a form that uses no index.
-macro_rules! write_part {
-    (given) => {
-        "WITH given AS (SELECT * \
-           FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[], $9::text[]::tid[]) \
-             AS n (tenant, ns, key, version, expires_at, updated_at, value, place))"
-    };
-    (changed) => {
-        ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value, \
-             expiry_set_at = CASE WHEN k.expires_at = g.expires_at THEN coalesce(k.expiry_set_at, k.updated_at) END \
-           FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place \
-             AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING 1)"
-    };
-    (put) => {
-        ", put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
-           SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE value IS NOT NULL AND place IS NULL)"
-    };
-}
-
-/// Inserts, updates and deletes keys. Returns PostgreSQL's transaction id, and whether all writes took effect. The
-/// caller must retry if they did not, which happens when another session has changed or purged one of the rows.
-const WRITE: &str = concat!(
-    write_part!(given),
-    ", gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place \
-       AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING k.tenant, k.ns, k.key, k.row_id),",
-    record_deletions!(kv, "$8"),
-    write_part!(changed),
-    write_part!(put),
-    " SELECT pg_current_xact_id()::text, (SELECT count(place) FROM given) = (SELECT count(*) FROM gone) + (SELECT count(*) FROM changed)"
-);
-const INSERT: &str = concat!(write_part!(given), write_part!(put), " SELECT pg_current_xact_id()::text, true");
-const UPDATE: &str = concat!(
-    write_part!(given),
-    write_part!(changed),
-    " SELECT pg_current_xact_id()::text, count(*) = cardinality($1) FROM changed"
-);
+/// The part of `write_keys.sql` for new keys.
+const INSERT: &str = "WITH put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
+       SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[])) \
+     SELECT pg_current_xact_id()::text, true";
 const WRITE_ATTEMPTS_MAX: usize = 10;
 
 impl AppendTx {
@@ -203,16 +169,16 @@ impl AppendTx {
 
     /// Finds the unexpired keys that match each search. Returns (index into `searches`, key) pairs, without values.
     pub async fn search_keys(&mut self, searches: &[KeySearch<'_>]) -> StoreResult<Vec<(usize, String)>> {
-        let found: Vec<(i64, String)> = sqlx::query_as(concat!(
+        let found: Vec<(i64, String)> = sqlx::query_as(
             "SELECT u.ord - 1, k.key FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY \
                AS u (tenant, ns, first_key, end_key, value_prefix, numbers, ord) \
              CROSS JOIN LATERAL (SELECT key FROM ( \
                  SELECT * FROM queen.kv WHERE u.numbers IS NULL AND tenant = u.tenant AND ns = u.ns AND key >= u.first_key AND key < u.end_key \
                  UNION ALL SELECT k.* FROM (SELECT u.tenant, u.ns, u.first_key || generate_series(0, u.numbers - 1) AS key) n, \
-                   LATERAL (SELECT *",
-            row_named!(kv, "n"),
-            ") k) k WHERE starts_with(value, u.value_prefix) AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k",
-        ))
+                   LATERAL (SELECT * FROM queen.kv WHERE tenant = n.tenant AND ns = n.ns AND key = n.key \
+                     AND row_id > coalesce((SELECT * FROM queen.last_deletion(n.tenant, 'kv', n.ns, n.key)), -1) ORDER BY row_id DESC LIMIT 1) k) k \
+               WHERE starts_with(value, u.value_prefix) AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k",
+        )
         .bind(searches.iter().map(|search| search.tenant.0).collect::<Vec<_>>())
         .bind(searches.iter().map(|search| search.ns).collect::<Vec<_>>())
         .bind(searches.iter().map(|search| search.key_prefix).collect::<Vec<_>>())
@@ -306,21 +272,15 @@ impl Store {
     /// Counts the expired keys that await purging and the due timers that await firing, up to `rows_max` of each.
     /// `keys` and `timers` limit how many seconds into the past each count searches.
     pub async fn overdue(&self, rows_max: i64, [keys, timers]: [Option<f64>; 2]) -> StoreResult<Overdue> {
-        sqlx::query_as(concat!(
+        sqlx::query_as(
             "SELECT * FROM \
                (SELECT count(*) AS keys, coalesce(extract(epoch FROM statement_timestamp() - min(expires_at)), 0)::float8 AS keys_seconds \
-                FROM (SELECT expires_at FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
-            within!("expires_at", "$2"),
-            "AND",
-            tenant_works!(),
-            "ORDER BY expires_at LIMIT $1) k) k, \
+                FROM (SELECT expires_at FROM queen.kv WHERE expires_at <= statement_timestamp() AND expires_at >= queen.seconds_ago($2) \
+                  AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) ORDER BY expires_at LIMIT $1) k) k, \
                (SELECT count(*) AS timers, coalesce(extract(epoch FROM statement_timestamp() - min(fire_at)), 0)::float8 AS timers_seconds \
-                FROM (SELECT fire_at FROM queen.timers WHERE fire_at <= statement_timestamp() AND",
-            within!("fire_at", "$3"),
-            "AND",
-            tenant_works!(),
-            "ORDER BY fire_at LIMIT $1) t) t",
-        ))
+                FROM (SELECT fire_at FROM queen.timers WHERE fire_at <= statement_timestamp() AND fire_at >= queen.seconds_ago($3) \
+                  AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) ORDER BY fire_at LIMIT $1) t) t",
+        )
         .bind(rows_max)
         .bind(keys)
         .bind(timers)
@@ -331,17 +291,15 @@ impl Store {
 
     /// Deletes up to `rows_max` keys that expired in the last `lookback` seconds, skipping locked ones.
     pub async fn purge_keys(&self, rows_max: i64, lookback: Option<f64>) -> StoreResult<u64> {
-        let deleted: i64 = sqlx::query_scalar(concat!(
+        let deleted: i64 = sqlx::query_scalar(
             "WITH expired AS MATERIALIZED ( \
-               SELECT ctid AS place FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
-            within!("expires_at", "$2"),
-            "AND",
-            tenant_works!(),
-            "ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
-             gone AS (DELETE FROM queen.kv k USING expired e WHERE k.ctid = e.place RETURNING k.tenant, k.ns, k.key, k.row_id),",
-            record_deletions!(kv, "$3"),
-            "SELECT count(*) FROM gone",
-        ))
+               SELECT ctid AS place FROM queen.kv WHERE expires_at <= statement_timestamp() AND expires_at >= queen.seconds_ago($2) \
+                 AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
+             gone AS (DELETE FROM queen.kv k USING expired e WHERE k.ctid = e.place RETURNING k.tenant, k.ns, k.key, k.row_id), \
+             recorded AS (INSERT INTO queen.deleted_names (row_id, tenant, kind, scope, key) \
+               SELECT queen.deletion_mark(row_id), tenant, 'kv', ns, key FROM gone WHERE $3 ON CONFLICT DO NOTHING) \
+             SELECT count(*) FROM gone",
+        )
         .bind(rows_max)
         .bind(lookback)
         .bind(self.has_old_versions())
@@ -353,15 +311,13 @@ impl Store {
 }
 
 /// Chooses the smallest statement that makes these changes. PostgreSQL sets up every part of a statement, even one that
-/// gets no rows, and the unused parts of [`WRITE`] cost as much as writing three keys.
+/// gets no rows, and the unused parts of `write_keys.sql` cost as much as writing three keys.
 fn write_statement(changes: &[KeyChange<'_>], addresses: &[KeyAddress]) -> &'static str {
-    if changes.iter().any(|(.., row)| row.is_none()) {
-        return WRITE;
-    }
+    let deletes = changes.iter().any(|(.., row)| row.is_none());
     match addresses.iter().filter(|address| address.0.is_some()).count() {
-        0 => INSERT,
-        existing if existing == addresses.len() => UPDATE,
-        _ => WRITE,
+        0 if !deletes => INSERT,
+        existing if !deletes && existing == addresses.len() => sql_file!("update_keys"),
+        _ => sql_file!("write_keys"),
     }
 }
 

@@ -5,9 +5,16 @@
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
 //! `cursors`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
-//! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `survey`, `pool_sizes`. The statements of push,
-//! pop and ack are in the `sql` folders of `messages` and `cursors`. The `functions` folders hold the source of the
-//! database's functions and triggers, which the broker applies when it starts (`CONTRIBUTING.md`).
+//! `streams`, `removals`, `space`, `statistics`, `problems`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `survey`, `pool_sizes`.
+//!
+//! # Where SQL is written
+//!
+//! - A statement of up to ten lines is a literal. A longer one is a file `sql/NAME.sql` beside its module (`sql_file!`),
+//!   whose header names its parameters. `tests/tidy/statements.rs` checks this, and lists the few macros that remain.
+//! - SQL that statements share is a function in a `functions` folder, which the broker applies when it starts
+//!   (`CONTRIBUTING.md`). The planner inlines it if it is `LANGUAGE sql`, `STABLE` or `IMMUTABLE`, and neither `STRICT` nor has a
+//!   `SET`. One that reads a table must return a set, and be called in `FROM` with no subquery among its arguments.
+//! - If each filter needs another index, write one `UNION ALL` branch for each, with conditions that let only one run.
 //!
 //! # Lock order
 //!
@@ -52,8 +59,8 @@
 //! - Code that holds row locks on one connection may wait only briefly for locks on a second connection
 //!   (`catalog::groups::SeedWait`). PostgreSQL does not know that both belong to one task, and cannot detect a deadlock
 //!   between them.
-//! - Partitions and cursors have no unique indexes. Insert them only with the SQL in `catalog/new_rows.rs`, which first
-//!   locks their keys in the order of the keys' hashes.
+//! - Partitions and cursors have no unique indexes. Insert them only after locking their keys
+//!   (`catalog/functions/new_rows.sql`).
 //! - Keys, timers and stream shards have no unique indexes either. Insert them only while holding the locks on their
 //!   names (`names.rs`).
 //!
@@ -81,7 +88,7 @@
 //!
 //! **Make each condition fit exactly one index** (`docs/internals/decisions/storage.md`). Write a comparison that is
 //! only a filter as `(tenant = $1) IS TRUE`, which no index can serve, and an optional filter by name with
-//! `optional_name!`. Use `= ANY` only on the first column of an index, because the planner may skip it on a later one.
+//! `queen.matches_name`. Use `= ANY` only on the first column of an index, because the planner may skip it on a later one.
 //!
 //! **To add an index,** follow these steps:
 //!
@@ -91,8 +98,8 @@
 //!    large. An index that the previous release uses must stay for one more release.
 //! 3. Run `tests/it/store/plans`, which lists every statement that the new index accepts too.
 //!
-//! **Look up partitions and cursors with `newest!`**, which the `.sql` files spell out as
-//! `key BETWEEN x AND x ORDER BY key DESC LIMIT 1`.
+//! **Look up partitions and cursors with the functions in `functions/lookups.sql`.** A statement that needs `ctid` or a lock,
+//! or is on the path of every message, spells them out as `key BETWEEN x AND x ORDER BY key DESC LIMIT 1`.
 //!
 //! Throughout the SQL, `worker_id` is the id of a lease, and the aliases `place` and `address` stand for a row's
 //! `ctid`.
@@ -165,23 +172,6 @@ macro_rules! newest {
     };
 }
 use newest;
-
-/// The equivalent of `$value IS NULL OR $column = $value` for a name, written so that a generic plan can use an index.
-/// The upper bound repeats the greatest character of the database's encoding, which is not UTF8 in some older installations.
-macro_rules! optional_name {
-    ($column:literal, $value:literal) => {
-        concat!(
-            $column,
-            " COLLATE \"C\" BETWEEN coalesce(",
-            $value,
-            "::text, '') AND coalesce(",
-            $value,
-            ", (SELECT repeat(convert_from(decode(CASE left(getdatabaseencoding(), 3) \
-               WHEN 'UTF' THEN 'f48fbfbf' WHEN 'EUC' THEN 'fefe' ELSE 'ff' END, 'hex'), getdatabaseencoding()), 1024)))"
-        )
-    };
-}
-use optional_name;
 
 /// The connection pools of one migrated database. Clones share the pools.
 #[derive(Clone, Debug)]

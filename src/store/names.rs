@@ -8,7 +8,7 @@
 //! recorded in `queen.deleted_names`, which tells lookups where to stop (`docs/internals/decisions/storage.md`).
 //!
 //! The stopping point is `row_id`, a sequence number at the end of each row's index key. The table is emptied once
-//! vacuum can work again.
+//! vacuum can work again. `functions/names.sql` has the lookups.
 
 use std::collections::BTreeSet;
 
@@ -40,14 +40,6 @@ impl NameLock {
     }
 }
 
-/// SQL for the key of the advisory lock that covers all key-value entries, timers and stream state of a tenant. The
-/// trigger `queen.reject_duplicate_names` takes the same lock.
-macro_rules! all_names_of {
-    ($tenant:literal) => {
-        concat!("hashtextextended('names of ' || ", $tenant, ", 0)")
-    };
-}
-
 impl AppendTx {
     /// Takes the advisory locks of key-value entries, timers and stream state. `locks` must be sorted and distinct.
     /// Call this before the transaction takes any other lock.
@@ -55,15 +47,13 @@ impl AppendTx {
     /// An import can lock a whole tenant for seconds. This method skips such a tenant instead of waiting. The caller
     /// must check [`AppendTx::has_skipped_names_of`], and must not write a skipped tenant's rows.
     pub async fn lock_names(&mut self, locks: &[NameLock]) -> StoreResult<()> {
-        let (skipped, ..): (Vec<Uuid>, String, i64) = sqlx::query_as(concat!(
+        let (skipped, ..): (Vec<Uuid>, String, i64) = sqlx::query_as(
             "WITH skipped AS MATERIALIZED (SELECT ARRAY(SELECT tenant FROM unnest($1::uuid[]) AS u (tenant) \
-               WHERE NOT pg_try_advisory_xact_lock_shared(",
-            all_names_of!("u.tenant"),
-            ")) AS tenants) \
+               WHERE NOT pg_try_advisory_xact_lock_shared(queen.names_lock(u.tenant))) AS tenants) \
              SELECT tenants, set_config('queen.locks_names', 'on', true), \
                (SELECT count(pg_advisory_xact_lock(u.name)) FROM unnest($2::bigint[], $3::uuid[]) AS u (name, tenant) \
-                WHERE u.tenant <> ALL (tenants)) FROM skipped"
-        ))
+                WHERE u.tenant <> ALL (tenants)) FROM skipped",
+        )
         .bind(tenants_of(locks))
         .bind(locks.iter().map(|lock| lock.number).collect::<Vec<_>>())
         .bind(locks.iter().map(|lock| lock.tenant.0).collect::<Vec<_>>())
@@ -82,11 +72,8 @@ impl AppendTx {
 
     /// Takes the given advisory locks. Unlike `lock_names`, it waits if a whole tenant is locked, as during an import.
     pub(in crate::store) async fn wait_for_names(&mut self, locks: &[NameLock]) -> StoreResult<()> {
-        let wait = concat!(
-            "SELECT pg_advisory_xact_lock_shared(",
-            all_names_of!("u.tenant"),
-            ") FROM unnest($1::uuid[]) AS u (tenant)"
-        );
+        let wait =
+            "SELECT pg_advisory_xact_lock_shared(queen.names_lock(u.tenant)) FROM unnest($1::uuid[]) AS u (tenant)";
         sqlx::query(wait).bind(tenants_of(locks)).execute(&mut *self.tx).timed("locking names").await?;
         self.lock_names(locks).await
     }
@@ -99,7 +86,7 @@ fn tenants_of(locks: &[NameLock]) -> Vec<Uuid> {
 /// Takes one advisory lock that covers all key-value entries, timers and stream state of a tenant. This is for bulk
 /// work, where a lock per row would be too many.
 pub(in crate::store) async fn lock_all_names(tx: &mut Connection, tenant: TenantId) -> StoreResult<()> {
-    let lock = sqlx::query(concat!("SELECT pg_advisory_xact_lock(", all_names_of!("$1::uuid"), ")"));
+    let lock = sqlx::query("SELECT pg_advisory_xact_lock(queen.names_lock($1))");
     lock.bind(tenant.0).execute(tx).timed("locking names").await.map(drop)
 }
 
@@ -111,66 +98,3 @@ impl Store {
         Ok(sqlx::query(delete).bind(rows_max).execute(&self.claims).timed("purging keys").await?.rows_affected())
     }
 }
-
-/// SQL for the values that identify the row `$of` in `queen.deleted_names`: tenant, kind, scope and key. Stream state
-/// uses the nil UUID as its tenant, because its ids are already unique across tenants.
-macro_rules! name_of {
-    (kv, $of:literal) => {
-        concat!($of, ".tenant, 'kv', ", $of, ".ns, ", $of, ".key")
-    };
-    (timers, $of:literal) => {
-        concat!($of, ".tenant, 'timers', ", $of, ".queue, ", $of, ".key")
-    };
-    (stream_shards, $of:literal) => {
-        concat!(
-            "'00000000-0000-0000-0000-000000000000'::uuid, 'shards', ",
-            $of,
-            ".partition_id::text, ",
-            $of,
-            ".state_id::text"
-        )
-    };
-}
-
-/// The `FROM ... LIMIT 1` part of a query that finds one key-value entry, timer or stream state row. `$of` is the alias
-/// of a row that supplies the key columns. The optional `$condition` must start with `AND`.
-macro_rules! row_named {
-    (kv, $of:literal) => {
-        $crate::store::names::row_named!(kv, $of, ["tenant", "ns", "key"])
-    };
-    (timers, $of:literal $(, $condition:literal)?) => {
-        $crate::store::names::row_named!(timers, $of, ["tenant", "queue", "key"] $(, $condition)?)
-    };
-    (stream_shards, $of:literal) => {
-        $crate::store::names::row_named!(stream_shards, $of, ["partition_id", "state_id"])
-    };
-    ($table:ident, $of:literal, [$($column:literal),+] $(, $condition:literal)?) => {
-        concat!(
-            " FROM queen.", stringify!($table), " WHERE ", $($column, " = ", $of, ".", $column, " AND ",)+
-            "row_id > coalesce((SELECT row_id FROM queen.deleted_names WHERE (tenant, kind, scope, key) = (",
-            $crate::store::names::name_of!($table, $of),
-            ") ORDER BY row_id DESC LIMIT 1), -1) ", $($condition,)? " ORDER BY row_id DESC LIMIT 1 "
-        )
-    };
-}
-
-/// A CTE that records deletions in `queen.deleted_names`, so that later lookups can skip the dead row versions. It
-/// reads the deleted rows from a CTE named `gone`, and does nothing unless `$has_old_versions` is true.
-///
-/// Lookups ignore all rows up to the recorded `row_id`. The CTE therefore records the deleted row's own id. A newly
-/// generated id could hide a row that a statement without the lock is inserting under the same name. `least` is needed if the
-/// sequence lags behind its table, as it does after logical replication.
-macro_rules! record_deletions {
-    ($table:ident, $has_old_versions:literal) => {
-        concat!(
-            " recorded AS (INSERT INTO queen.deleted_names (row_id, tenant, kind, scope, key) \
-               SELECT least(gone.row_id, nextval('queen.row_ids')), ",
-            $crate::store::names::name_of!($table, "gone"),
-            " FROM gone WHERE ",
-            $has_old_versions,
-            " ON CONFLICT DO NOTHING) "
-        )
-    };
-}
-
-pub(in crate::store) use {name_of, record_deletions, row_named};

@@ -138,20 +138,6 @@ impl Lookback {
     }
 }
 
-/// An SQL condition that the timestamp `$column` is at most `$seconds` old. It has no limit if `$seconds` is NULL.
-macro_rules! within {
-    ($column:literal, $seconds:literal) => {
-        concat!(
-            " ",
-            $column,
-            " >= coalesce(statement_timestamp() - make_interval(secs => ",
-            $seconds,
-            "), '-infinity') "
-        )
-    };
-}
-pub(in crate::store) use within;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,7 @@ mod tenants;
 use crate::ids::{GroupId, IdSpace, QueueId, QueueName, TenantId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::empty_partitions::{delete_partitions, lock_cursors_of};
+use crate::store::statement::sql_file;
 use crate::store::streams::removal::remove_state_of;
 use crate::store::unordered::changes::delete_abandoned;
 use crate::store::{Connection, Store, Transaction};
@@ -42,31 +43,6 @@ pub enum Removed {
     Everything,
 }
 
-/// Deletes a batch of the oldest segments and deduplication hashes of the partitions `$1`, which must be locked. It
-/// advances `log_start` and `txns_start` past the deleted rows.
-const DELETE_LOG: &str = "WITH p AS MATERIALIZED ( \
-       SELECT id, log_start, txns_start FROM queen.log_partitions WHERE id = ANY($1)), \
-     segments AS MATERIALIZED ( \
-       SELECT p.id, s.base_offset, s.after FROM p CROSS JOIN LATERAL ( \
-         SELECT s.base_offset, s.base_offset + s.message_count AS after, \
-           sum(s.payload_bytes::bigint) OVER (ORDER BY s.base_offset) - s.payload_bytes AS bytes_before \
-         FROM (SELECT base_offset, message_count, payload_bytes FROM queen.log_segments \
-           WHERE partition_id = p.id AND base_offset >= p.log_start ORDER BY base_offset LIMIT $2) s) s \
-       WHERE s.bytes_before <= $3), \
-     hashes AS MATERIALIZED ( \
-       SELECT p.id, t.base_offset, t.base_offset + octet_length(t.hashes) / 16 AS after FROM p CROSS JOIN LATERAL ( \
-         SELECT base_offset, hashes FROM queen.log_txns \
-         WHERE partition_id = p.id AND base_offset >= p.txns_start ORDER BY base_offset LIMIT $2) t), \
-     no_segments AS (DELETE FROM queen.log_segments s USING segments d \
-       WHERE s.partition_id = ANY (ARRAY[d.id]) AND s.base_offset = d.base_offset), \
-     no_hashes AS (DELETE FROM queen.log_txns t USING hashes d \
-       WHERE t.partition_id = ANY (ARRAY[d.id]) AND t.base_offset = d.base_offset) \
-     UPDATE queen.log_partitions l SET log_start = greatest(l.log_start, s.log_start), \
-       txns_start = greatest(l.txns_start, s.txns_start) \
-     FROM (SELECT id, max(log_start) AS log_start, max(txns_start) AS txns_start FROM ( \
-         SELECT id, after AS log_start, NULL AS txns_start FROM segments UNION ALL SELECT id, NULL, after FROM hashes) d \
-       GROUP BY id) s WHERE l.id = ANY (ARRAY[s.id])";
-
 /// Deletes up to `$2` rows of the message history of the partitions `$1`.
 const DELETE_HISTORY: &str = "DELETE FROM queen.message_events WHERE ctid = ANY (ARRAY ( \
        SELECT ctid FROM queen.message_events WHERE partition_id = ANY($1) LIMIT $2 FOR UPDATE SKIP LOCKED))";
@@ -86,15 +62,6 @@ const DELETE_CURSORS: &str = "WITH free AS MATERIALIZED ( \
        WHERE c.partition_id = ANY (ARRAY[f.partition_id]) AND c.group_id = $2) \
      SELECT (SELECT count(*) FROM queen.log_consumers WHERE partition_id = ANY($1) AND group_id = $2) \
        - (SELECT count(*) FROM free)";
-
-/// Selects the queue `$2` of tenant `$3`, or without that name, all of its queues that have the consumer group `$1`.
-macro_rules! queues_of_group {
-    () => {
-        "SELECT q.id FROM queen.queues q WHERE (q.tenant = $3) IS TRUE AND q.id = ANY (CASE WHEN $2::text IS NULL \
-           THEN ARRAY (SELECT queue_id FROM queen.consumer_groups WHERE name = $1) \
-           ELSE ARRAY (SELECT id FROM queen.queues WHERE tenant = $3 AND name = $2) END)"
-    };
-}
 
 /// The next batch of partitions to clean up for a deleted queue or consumer group.
 struct Page {
@@ -145,15 +112,15 @@ impl Store {
         queue: Option<&str>,
         registration: bool,
     ) -> StoreResult<DeletedGroups> {
-        let cursors: i64 = sqlx::query_scalar(concat!(
-            "SELECT count(*) FROM (",
-            queues_of_group!(),
-            " OFFSET 0) q CROSS JOIN LATERAL ( \
+        let cursors: i64 = sqlx::query_scalar(
+            "SELECT count(*) FROM (SELECT q.id FROM queen.queues q WHERE (q.tenant = $3) IS TRUE \
+               AND q.id = ANY ((SELECT * FROM queen.queues_of_group($3, $1, $2))::int[]) OFFSET 0) q \
+             CROSS JOIN LATERAL ( \
                SELECT id, queue_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = $1 OFFSET 0) g \
              JOIN queen.log_partitions p ON p.queue_id = ANY (ARRAY[g.queue_id]) \
              CROSS JOIN LATERAL ( \
                SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id OFFSET 0) c",
-        ))
+        )
         .bind(name)
         .bind(queue)
         .bind(tenant.0)
@@ -284,13 +251,9 @@ async fn lock_queues_of(
     group: &str,
     queue: Option<&str>,
 ) -> StoreResult<Vec<i32>> {
-    sqlx::query_scalar(concat!(queues_of_group!(), " ORDER BY q.id FOR KEY SHARE OF q"))
-        .bind(group)
-        .bind(queue)
-        .bind(tenant.0)
-        .fetch_all(&mut **tx)
-        .timed("finding queues")
-        .await
+    let sql = "SELECT q.id FROM queen.queues q WHERE (q.tenant = $3) IS TRUE \
+         AND q.id = ANY ((SELECT * FROM queen.queues_of_group($3, $1, $2))::int[]) ORDER BY q.id FOR KEY SHARE OF q";
+    sqlx::query_scalar(sql).bind(group).bind(queue).bind(tenant.0).fetch_all(&mut **tx).timed("finding queues").await
 }
 
 /// Locks a `queen.removals` row and reads the next partitions to clean up. `None` if the row is gone or locked.
@@ -339,7 +302,7 @@ async fn remove_partitions(tx: &mut Connection, ids: IdSpace, page: &Page, bound
             .timed("removing rows")
             .await?;
     let share = locked.len().max(1) as i64;
-    let emptied = sqlx::query(DELETE_LOG)
+    let emptied = sqlx::query(sql_file!("delete_log"))
         .bind(&locked)
         .bind((bounds.rows_max / share).max(1))
         .bind(bounds.bytes_max / share)

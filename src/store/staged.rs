@@ -75,7 +75,7 @@ impl TransactionSnapshot {
         Some(TransactionSnapshot { text, next, open })
     }
 
-    /// Returns the parameters `$1` and `$2` of a `new_rows!` query. If `since` is `None`, the query selects all rows.
+    /// Returns the arguments of `queen.new_writers`. If `since` is `None`, they select all transactions.
     pub(in crate::store) fn parameters(since: Option<&TransactionSnapshot>) -> (&[String], &str) {
         since.map_or((&[], "0"), |since| (&since.open, &since.next))
     }
@@ -128,69 +128,14 @@ pub struct StagedAck {
     pub error: Option<LastError>,
 }
 
-/// Builds a query for the rows of `$table` that were committed after an earlier snapshot was taken. `$1` lists the
-/// transactions that were open in that snapshot, and `$2` is its `xmax`.
-macro_rules! new_rows {
-    ($table:literal, $columns:literal) => {
-        concat!(
-            "SELECT s.* FROM unnest($1::text[]) AS o (writer) CROSS JOIN LATERAL (SELECT ",
-            $columns,
-            " FROM ",
-            $table,
-            " m WHERE m.writer = ANY (ARRAY[o.writer::xid8]) OFFSET 0) s UNION ALL (SELECT ",
-            $columns,
-            " FROM ",
-            $table,
-            " m WHERE m.writer >= $2::text::xid8 ORDER BY m.writer OFFSET 0)"
-        )
-    };
-}
-pub(in crate::store) use new_rows;
+const POLL_ALL: &str = "SELECT *, extract(epoch FROM clock_timestamp() - staged_at)::float8 AS age FROM queen.poll_staged($1, $2, $3, $4, $5)";
+const POLL_FILTERED: &str = "SELECT *, extract(epoch FROM clock_timestamp() - staged_at)::float8 AS age \
+     FROM queen.poll_staged($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
 
-/// Builds a query for the messages that were pushed from SQL, are not yet stored and pass `$filter`, in push order.
-///
-/// - `$3`: start after this id. If NULL, start at the first row committed after the snapshot in `$1` and `$2`.
-/// - `$4` and `$5`: the limits on rows and bytes.
-macro_rules! poll_messages {
-    ($filter:literal) => {
-        concat!(
-            "WITH found AS MATERIALIZED ( \
-               SELECT *, sum(bytes) OVER (ORDER BY id) - bytes AS before FROM ( \
-                 SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.staged_messages c \
-                 WHERE c.id > coalesce($3::bigint, (SELECT min(id) - 1 FROM (",
-            new_rows!("queen.staged_messages", "m.id"),
-            ") fresh))",
-            $filter,
-            " ORDER BY c.id LIMIT $4) n) \
-             SELECT now.sight::text AS sight, now.has_timers, now.has_acks, f.headers, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
-               CASE WHEN f.bytes <= $5 THEN f.payload END AS payload, f.bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
-             FROM (SELECT pg_current_snapshot() AS sight, EXISTS (",
-            new_rows!("queen.staged_timers", "m.id"),
-            ") AS has_timers, EXISTS (",
-            new_rows!("queen.staged_acks", "m.id"),
-            ") AS has_acks) now LEFT JOIN found f ON f.before < $5::bigint ORDER BY f.id"
-        )
-    };
-}
-
-/// The usual poll has no filters, because PostgreSQL initializes even the unused parts of a plan on each execution.
-const POLL_ALL: &str = poll_messages!("");
-/// - `$6`: if not NULL, a snapshot in which the rows must be visible.
-/// - `$7` to `$9`: the partitions to skip.
-/// - `$10` and `$11`: the queues to skip.
-const POLL_FILTERED: &str = poll_messages!(
-    " AND ($6::text IS NULL OR pg_visible_in_snapshot(c.writer, $6::text::pg_snapshot)) \
-      AND (c.tenant, c.queue) NOT IN (SELECT * FROM unnest($10::uuid[], $11::text[])) \
-      AND (c.tenant, c.queue, c.partition) NOT IN (SELECT * FROM unnest($7::uuid[], $8::text[], $9::text[]))"
-);
-
-const TAKE_ACKS: &str = concat!(
-    "WITH found AS MATERIALIZED (",
-    new_rows!("queen.staged_acks", "m.ctid AS place"),
-    " LIMIT $3) \
+const TAKE_ACKS: &str = "WITH found AS MATERIALIZED (SELECT s.* FROM queen.new_writers($1, $2) w, \
+       LATERAL (SELECT ctid AS place FROM queen.staged_acks WHERE writer BETWEEN w.low AND w.high ORDER BY writer OFFSET 0) s LIMIT $3) \
      DELETE FROM queen.staged_acks a USING found f WHERE a.ctid = f.place \
-     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed, a.last_error"
-);
+     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed, a.last_error";
 
 /// The dedicated connection that polls for pushes, acks and timer changes made from SQL.
 ///

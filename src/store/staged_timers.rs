@@ -21,10 +21,11 @@ use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::{AppendTx, AppendTxOptions};
-use crate::store::names::{NameLock, record_deletions, row_named};
-use crate::store::staged::{TransactionSnapshot, new_rows};
-use crate::store::timers::turns::{PLANNED_MAX, Turns, in_turn};
-use crate::store::timers::{TimerName, WantedTimer, staged_deduplicates};
+use crate::store::names::NameLock;
+use crate::store::staged::TransactionSnapshot;
+use crate::store::statement::sql_file;
+use crate::store::timers::turns::{Backlog, Turns};
+use crate::store::timers::{TimerName, WantedTimer};
 
 /// The maximum number of timers per transaction. Each takes an entry in PostgreSQL's shared lock table.
 const TIMERS_MAX: i64 = 256;
@@ -43,23 +44,6 @@ pub struct TimerLimits {
     pub require_grant: bool,
 }
 
-/// Builds a query that returns one [`Batch`] from `$selection`, a query on `queen.staged_timers`. The batch ends after
-/// `$3` rows, or once its payloads reach `$4` bytes.
-macro_rules! batch_of {
-    ($selection:expr) => {
-        concat!(
-            "SELECT coalesce(array_agg(tenant) FILTER (WHERE fits), '{}') AS tenants, \
-               coalesce(array_agg(queue::text) FILTER (WHERE fits), '{}') AS queues, \
-               coalesce(array_agg(key) FILTER (WHERE fits), '{}') AS keys, min(nth) AS first, \
-               greatest(extract(epoch FROM clock_timestamp() - min(deliver_at)), 0)::float8 AS overdue_seconds, \
-               CASE WHEN count(*) < $3 AND bool_and(fits) IS NOT FALSE THEN pg_current_snapshot()::text END AS complete \
-             FROM (SELECT *, coalesce(sum(bytes) OVER (ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) < $4 AS fits FROM (",
-            $selection,
-            " LIMIT $3) s) s"
-        )
-    };
-}
-
 /// The timers whose changes in `queen.staged_timers` are applied in one transaction. The three arrays are parallel.
 #[derive(Debug, sqlx::FromRow)]
 struct Batch {
@@ -72,59 +56,6 @@ struct Batch {
     /// The PostgreSQL snapshot of the query, as text. It is `None` if more changes are waiting after this batch.
     complete: Option<String>,
 }
-
-/// Plans the changes that make a timer due within ten seconds.
-const PLAN: &str = in_turn!(
-    concat!(
-        "SELECT * FROM (",
-        new_rows!("queen.staged_timers", "m.ctid AS place, m.message_id, m.tenant, m.queue, m.deliver_at AS due_at"),
-        ") s WHERE due_at < (SELECT statement_timestamp() + interval '10 seconds')"
-    ),
-    "$3"
-);
-
-const PLANNED: &str = batch_of!(
-    "SELECT s.*, u.nth FROM unnest($1::text[], $2::uuid[]) WITH ORDINALITY AS u (place, id, nth) \
-     CROSS JOIN LATERAL (SELECT tenant, queue, key, deliver_at, octet_length(payload) AS bytes FROM queen.staged_timers \
-       WHERE ctid = u.place::tid AND message_id = u.id OFFSET 0) s ORDER BY u.nth"
-);
-
-/// Applies each given timer's latest change from `queen.staged_timers`, and deletes the timer's rows there.
-///
-/// The SQL functions refuse the key of a repeating timer, but one can be scheduled before their transaction commits. It
-/// then stays. The cancellation does nothing, and the delayed message gets a generated key.
-const APPLY: &str = concat!(
-    "WITH locked AS MATERIALIZED ( \
-      SELECT s.* FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
-        ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
-      CROSS JOIN LATERAL (SELECT s.tenant, s.queue, s.key, s.writer, s.id FROM queen.staged_timers s \
-        WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key ORDER BY s.id FOR UPDATE) s), \
-    taken AS (DELETE FROM queen.staged_timers s USING locked l WHERE s.writer = ANY (ARRAY[l.writer]) AND s.id = l.id), \
-    latest AS MATERIALIZED ( \
-      SELECT s.*, CASE WHEN NOT t.repeats THEN t.place END AS place, \
-        CASE WHEN t.repeats THEN 'push-' || s.message_id ELSE s.key END AS stored_key,",
-    staged_deduplicates!("s"),
-    "AS deduplicates FROM (SELECT DISTINCT ON (tenant, queue, key) writer, id FROM locked ORDER BY tenant, queue, key, id DESC) l \
-      CROSS JOIN LATERAL (SELECT * FROM queen.staged_timers s WHERE s.writer = l.writer AND s.id = l.id OFFSET 0) s \
-      LEFT JOIN LATERAL (SELECT ctid AS place, repeat IS NOT NULL AS repeats",
-    row_named!(timers, "s"),
-    ") t ON true), \
-    gone AS (DELETE FROM queen.timers t USING latest l WHERE l.deliver_at IS NULL AND t.ctid = l.place \
-      RETURNING t.row_id, t.tenant, t.queue, t.key),",
-    record_deletions!(timers, "$4"),
-    ", changed AS (UPDATE queen.timers t SET partition = l.partition, fire_at = l.deliver_at, deliver_at = l.deliver_at, \
-        updated_at = l.staged_at, message_id = l.message_id, attempts = 0, is_zstd = false, is_encrypted = false, came_encrypted = false, \
-        txn = coalesce(l.transaction_id, l.message_id::text), producer_sub = NULL, last_error = NULL, repeat = NULL, \
-        payload = convert_to(l.payload, 'UTF8'), headers = l.headers, deduplicates = l.deduplicates, \
-        fired_at = NULL, is_absolute = l.is_absolute \
-      FROM latest l WHERE l.deliver_at IS NOT NULL AND t.ctid = l.place), \
-    put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, \
-        is_zstd, is_encrypted, txn, payload, headers, deduplicates, is_absolute) \
-      SELECT tenant, queue, stored_key, partition, deliver_at, deliver_at, staged_at, staged_at, message_id, false, false, \
-        coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, deduplicates, is_absolute \
-      FROM latest WHERE deliver_at IS NOT NULL AND place IS NULL ORDER BY id) \
-    SELECT tenant, count(deliver_at) - count(place) FROM latest GROUP BY tenant"
-);
 
 /// The net change in the number of timers, for each tenant whose timers were changed.
 pub type TimerGrowth = Vec<(TenantId, i64)>;
@@ -142,9 +73,8 @@ impl AppendTx {
     /// Returns the timers among `names` that have a change waiting in `queen.staged_timers`.
     async fn with_staged_changes<'a>(&mut self, names: &[WantedTimer<'a>]) -> StoreResult<Vec<WantedTimer<'a>>> {
         let found: Vec<i64> = sqlx::query_scalar(
-            "SELECT u.nth - 1 FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, key, nth) \
-             CROSS JOIN LATERAL (SELECT FROM queen.staged_timers s \
-               WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) s",
+            "SELECT u.nth - 1 FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, key, nth), \
+               queen.staged_change(u.tenant, u.queue, u.key)",
         )
         .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
         .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
@@ -160,7 +90,7 @@ impl AppendTx {
         &mut self,
         names: &[WantedTimer<'_>],
     ) -> StoreResult<TimerGrowth> {
-        let growth: Vec<(Uuid, i64)> = sqlx::query_as(APPLY)
+        let growth: Vec<(Uuid, i64)> = sqlx::query_as(sql_file!("apply_staged_timers"))
             .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
             .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
             .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
@@ -209,36 +139,33 @@ impl Store {
         since: Option<&TransactionSnapshot>,
         turns: &mut Turns,
     ) -> StoreResult<(Applied, Option<TransactionSnapshot>)> {
-        let (open, next) = TransactionSnapshot::parameters(since);
-        let mut batch: Batch = sqlx::query_as(batch_of!(new_rows!(
-            "queen.staged_timers",
-            "m.tenant, m.queue, m.key, m.deliver_at, octet_length(m.payload) AS bytes, NULL::bigint AS nth"
-        )))
-        .bind(open)
-        .bind(next)
-        .bind(TIMERS_MAX)
-        .bind(BYTES_MAX)
-        .fetch_one(&self.claims)
-        .timed("finding due timers")
-        .await?;
+        let mut batch = self.staged_batch(Some(TransactionSnapshot::parameters(since)), None).await?;
         let complete = batch.complete.take().and_then(TransactionSnapshot::parse);
         let urgent = if complete.is_none() { self.urgent_batch(since, turns).await? } else { None };
         Ok((self.apply_batch(urgent.unwrap_or(batch)).await?, complete))
     }
 
     async fn urgent_batch(&self, since: Option<&TransactionSnapshot>, turns: &mut Turns) -> StoreResult<Option<Batch>> {
-        let (open, next) = TransactionSnapshot::parameters(since);
-        let search = sqlx::query_as(PLAN).bind(open).bind(next).bind(PLANNED_MAX);
-        turns.renew(async { search.fetch_all(&self.pool).timed("finding due timers").await }).await?;
-        while let Some((places, ids)) = turns.candidates(TIMERS_MAX) {
-            let query = sqlx::query_as(PLANNED).bind(places).bind(ids).bind(TIMERS_MAX).bind(BYTES_MAX);
-            let batch: Batch = query.fetch_one(&self.claims).timed("finding due timers").await?;
+        turns.renew(self, Backlog::Staged(TransactionSnapshot::parameters(since))).await?;
+        while let Some(planned) = turns.candidates(TIMERS_MAX) {
+            let batch = self.staged_batch(None, Some(planned)).await?;
             turns.advance(TIMERS_MAX, batch.first);
             if batch.first.is_some() {
                 return Ok(Some(batch));
             }
         }
         Ok(None)
+    }
+
+    async fn staged_batch(
+        &self,
+        since: Option<(&[String], &str)>,
+        planned: Option<(Vec<&str>, Vec<Uuid>)>,
+    ) -> StoreResult<Batch> {
+        let ((open, next), (places, ids)) = (since.unzip(), planned.unzip());
+        let query =
+            sqlx::query_as(sql_file!("staged_timer_batch")).bind(open).bind(next).bind(TIMERS_MAX).bind(BYTES_MAX);
+        query.bind(places).bind(ids).fetch_one(&self.claims).timed("finding due timers").await
     }
 
     async fn apply_batch(&self, batch: Batch) -> StoreResult<Applied> {

@@ -1,4 +1,4 @@
-//! Support for the statements of push, pop and ack, which are kept in `.sql` files next to their modules.
+//! Support for the statements that are kept in `.sql` files next to their modules.
 //!
 //! Each file holds one complete statement, with a header that names its parameters. To try one in psql, put
 //! `PREPARE name (the parameter types) AS` in front of it, and `\set` the variables that its `\if` lines name.

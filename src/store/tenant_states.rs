@@ -70,6 +70,7 @@ pub struct TenantState {
     pub seconds_left: Option<f64>,
 }
 
+/// The columns of [`TenantState`].
 macro_rules! select_states {
     () => {
         "SELECT tenant, state, move_id, hold_id, peer, peer_name, sealed, purged, \
@@ -77,14 +78,6 @@ macro_rules! select_states {
            date_part('epoch', expires_at - clock_timestamp()) AS seconds_left FROM queen.tenant_states "
     };
 }
-
-/// An SQL condition with which background tasks skip tenants that are being imported, moved or deleted.
-macro_rules! tenant_works {
-    () => {
-        " tenant <> ALL (ARRAY (SELECT tenant FROM queen.tenant_states WHERE NOT purged)) "
-    };
-}
-pub(in crate::store) use tenant_works;
 
 impl Store {
     pub async fn tenant_state(&self, tenant: TenantId) -> StoreResult<Option<TenantState>> {

@@ -23,7 +23,8 @@ use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
-use crate::store::names::{NameLock, record_deletions, row_named};
+use crate::store::names::NameLock;
+use crate::store::statement::sql_file;
 
 /// Identifies a timer within a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, FromRow)]
@@ -128,36 +129,6 @@ impl Taken<'_> {
     }
 }
 
-/// An SQL condition that the timer `t` has no change waiting in `queen.staged_timers`.
-macro_rules! is_unchanged {
-    () => {
-        " (SELECT true FROM queen.staged_timers s WHERE s.tenant = t.tenant AND s.queue = t.queue AND s.key = t.key LIMIT 1) IS NULL "
-    };
-}
-pub(in crate::store) use is_unchanged;
-
-/// An SQL condition that a row of `queen.staged_timers` is deduplicated when it is due. That needs a transaction id, and
-/// a key that `queen.push` has generated, because successive jobs under the application's own key may share an id.
-macro_rules! staged_deduplicates {
-    ($of:literal) => {
-        concat!(" (", $of, ".transaction_id IS NOT NULL AND ", $of, ".key ~ '^push-[0-9]{20}-[0-9a-f-]{36}$') ")
-    };
-}
-pub(in crate::store) use staged_deduplicates;
-
-macro_rules! columns {
-    ($payload:literal) => {
-        concat!(
-            "t.tenant, t.queue, t.key, t.partition, t.txn, t.message_id, t.producer_sub, t.is_zstd, t.is_encrypted, t.deliver_at, \
-             t.attempts, t.last_error, t.created_at, t.updated_at, t.repeat, t.came_encrypted, t.headers, t.deduplicates, \
-             statement_timestamp() AS read_at, ",
-            $payload,
-            " AS payload "
-        )
-    };
-}
-use columns;
-
 impl AppendTx {
     /// Locks and reads timers. It first applies their changes in `queen.staged_timers`, which SQL functions write. The
     /// caller must hold the timers' advisory locks.
@@ -178,27 +149,14 @@ impl AppendTx {
         &mut self,
         names: &[WantedTimer<'_>],
     ) -> StoreResult<(LockedTimers, bool)> {
-        let rows = sqlx::query(concat!(
-            "WITH locked AS MATERIALIZED (SELECT ",
-            columns!("CASE WHEN octet_length(t.payload) = u.bytes THEN t.payload ELSE ''::bytea END"),
-            "FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[]) AS u (tenant, queue, key, bytes) \
-                 ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
-               CROSS JOIN LATERAL (SELECT *",
-            row_named!(timers, "u"),
-            "FOR UPDATE) t) \
-             SELECT statement_timestamp() AS now, one.has_staged, l.* FROM ( \
-               SELECT count(*) > 0 AS has_staged FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
-               CROSS JOIN LATERAL (SELECT FROM queen.staged_timers s \
-                 WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) s) one \
-             LEFT JOIN locked l ON true",
-        ))
-        .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-        .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
-        .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(names.iter().map(|(.., bytes)| *bytes as i64).collect::<Vec<_>>())
-        .fetch_all(&mut *self.tx)
-        .timed("locking timers")
-        .await?;
+        let rows = sqlx::query(sql_file!("lock_timers"))
+            .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+            .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
+            .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+            .bind(names.iter().map(|(.., bytes)| *bytes as i64).collect::<Vec<_>>())
+            .fetch_all(&mut *self.tx)
+            .timed("locking timers")
+            .await?;
         let read = || {
             let mut found = Vec::new();
             let (mut now, mut has_staged) = (DateTime::UNIX_EPOCH, false);
@@ -216,52 +174,28 @@ impl AppendTx {
     /// Inserts, updates or deletes timers. The caller must hold their advisory locks and row locks.
     pub async fn write_timers(&mut self, changes: &[TimerChange<'_>], now: DateTime<Utc>) -> StoreResult<()> {
         let messages = || changes.iter().map(|(.., set)| set.map(|(message, ..)| message));
-        let xid: String = sqlx::query_scalar(concat!(
-            "WITH given AS MATERIALIZED (SELECT n.*, t.place \
-               FROM unnest($1::uuid[], $2::text[], $3::text[], $4::timestamptz[], $5::text[], $6::uuid[], $7::boolean[], $8::boolean[], \
-                 $9::text[], $10::text[], $11::bytea[], $12::text[], $13::boolean[], $14::text[], $17::boolean[], $18::boolean[]) \
-                 AS n (tenant, queue, key, deliver_at, partition, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, \
-                   came_encrypted, headers, deduplicates, is_absolute) \
-               LEFT JOIN LATERAL (SELECT ctid AS place",
-            row_named!(timers, "n"),
-            ") t ON true), \
-             gone AS (DELETE FROM queen.timers t USING given g WHERE g.deliver_at IS NULL AND t.ctid = g.place \
-               RETURNING t.row_id, t.tenant, t.queue, t.key),",
-            record_deletions!(timers, "$16"),
-            ", changed AS (UPDATE queen.timers t SET partition = g.partition, fire_at = g.deliver_at, deliver_at = g.deliver_at, \
-                 updated_at = $15, message_id = g.message_id, attempts = 0, is_zstd = g.is_zstd, is_encrypted = g.is_encrypted, \
-                 came_encrypted = g.came_encrypted, txn = g.txn, producer_sub = g.producer_sub, last_error = NULL, payload = g.payload, \
-                 repeat = g.repeat, headers = g.headers, deduplicates = g.deduplicates, is_absolute = g.is_absolute, \
-                 fired_at = CASE WHEN t.deliver_at = g.deliver_at THEN t.fired_at END \
-               FROM given g WHERE g.deliver_at IS NOT NULL AND t.ctid = g.place), \
-             put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, \
-                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers, deduplicates, is_absolute) \
-               SELECT tenant, queue, key, partition, deliver_at, deliver_at, $15, $15, message_id, is_zstd, is_encrypted, txn, \
-                 producer_sub, payload, repeat, came_encrypted, headers, deduplicates, is_absolute \
-               FROM given WHERE deliver_at IS NOT NULL AND place IS NULL) \
-             SELECT pg_current_xact_id()::text",
-        ))
-        .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-        .bind(changes.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
-        .bind(changes.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(changes.iter().map(|(.., set)| set.map(|(_, at, _)| at)).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.partition.as_str())).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.message_id)).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.is_zstd)).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.is_encrypted)).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.txn.as_str())).collect::<Vec<_>>())
-        .bind(messages().map(|message| message?.producer_sub.as_deref()).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.payload.as_slice())).collect::<Vec<_>>())
-        .bind(messages().map(|message| message?.repeat.as_deref()).collect::<Vec<_>>())
-        .bind(messages().map(|message| Some(message?.came_encrypted)).collect::<Vec<_>>())
-        .bind(messages().map(|message| message?.headers.as_deref()).collect::<Vec<_>>())
-        .bind(now)
-        .bind(self.has_old_versions)
-        .bind(messages().map(|message| Some(message?.deduplicates)).collect::<Vec<_>>())
-        .bind(changes.iter().map(|(.., set)| set.map(|(.., is_absolute)| is_absolute)).collect::<Vec<_>>())
-        .fetch_one(&mut *self.tx)
-        .timed("writing timers")
-        .await?;
+        let xid: String = sqlx::query_scalar(sql_file!("write_timers"))
+            .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+            .bind(changes.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
+            .bind(changes.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+            .bind(changes.iter().map(|(.., set)| set.map(|(_, at, _)| at)).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.partition.as_str())).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.message_id)).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.is_zstd)).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.is_encrypted)).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.txn.as_str())).collect::<Vec<_>>())
+            .bind(messages().map(|message| message?.producer_sub.as_deref()).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.payload.as_slice())).collect::<Vec<_>>())
+            .bind(messages().map(|message| message?.repeat.as_deref()).collect::<Vec<_>>())
+            .bind(messages().map(|message| Some(message?.came_encrypted)).collect::<Vec<_>>())
+            .bind(messages().map(|message| message?.headers.as_deref()).collect::<Vec<_>>())
+            .bind(now)
+            .bind(self.has_old_versions)
+            .bind(messages().map(|message| Some(message?.deduplicates)).collect::<Vec<_>>())
+            .bind(changes.iter().map(|(.., set)| set.map(|(.., is_absolute)| is_absolute)).collect::<Vec<_>>())
+            .fetch_one(&mut *self.tx)
+            .timed("writing timers")
+            .await?;
         self.xid = xid.parse().ok().or(self.xid);
         Ok(())
     }
@@ -287,37 +221,19 @@ impl AppendTx {
     /// when another session has just updated the row: the statement locks the new version, which its snapshot cannot
     /// see. A second attempt then succeeds, because the row is already locked.
     async fn try_take_timers<'a>(&mut self, due: &[TimerFiring<'a>], taken: &mut Taken<'a>) -> StoreResult<bool> {
-        let (positions, locked): (Vec<i64>, i64) = sqlx::query_as(concat!(
-            "WITH free AS MATERIALIZED ( \
-               SELECT u.*, t.place FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[], \
-                 $8::timestamptz[]) WITH ORDINALITY AS u (tenant, queue, key, message_id, next_id, next_at, read_at, nth) \
-                 ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
-               CROSS JOIN LATERAL (SELECT ctid AS place",
-            row_named!(timers, "u", "AND message_id = u.message_id"),
-            "FOR UPDATE) t \
-               WHERE (SELECT s.id FROM queen.staged_timers s \
-                 WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) IS NULL), \
-             gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL AND t.ctid = f.place \
-               RETURNING t.row_id, t.tenant, t.queue, t.key, f.nth),",
-            record_deletions!(timers, "$7"),
-            ", moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
-                 fired_at = greatest(f.read_at, statement_timestamp()), \
-                 fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
-               FROM free f WHERE f.next_at IS NOT NULL AND t.ctid = f.place RETURNING f.nth) \
-             SELECT ARRAY(SELECT nth - 1 FROM gone UNION ALL SELECT nth - 1 FROM moved), (SELECT count(*) FROM free)",
-        ))
-        .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())
-        .bind(due.iter().map(|((_, timer), _)| timer.name.queue.as_str()).collect::<Vec<_>>())
-        .bind(due.iter().map(|((_, timer), _)| timer.name.key.as_str()).collect::<Vec<_>>())
-        .bind(due.iter().map(|((_, timer), _)| timer.message.message_id).collect::<Vec<_>>())
-        .bind(due.iter().map(|(_, next)| next.map(|(id, _)| id)).collect::<Vec<_>>())
-        .bind(due.iter().map(|(_, next)| next.map(|(_, at)| at)).collect::<Vec<_>>())
-        .bind(self.has_old_versions)
-        // The next due time follows from this reading. If the clock has stepped back since, a repair must find the row.
-        .bind(due.iter().map(|((_, timer), _)| timer.read_at).collect::<Vec<_>>())
-        .fetch_one(&mut *self.tx)
-        .timed("taking timers")
-        .await?;
+        let (positions, locked): (Vec<i64>, i64) = sqlx::query_as(sql_file!("take_timers"))
+            .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())
+            .bind(due.iter().map(|((_, timer), _)| timer.name.queue.as_str()).collect::<Vec<_>>())
+            .bind(due.iter().map(|((_, timer), _)| timer.name.key.as_str()).collect::<Vec<_>>())
+            .bind(due.iter().map(|((_, timer), _)| timer.message.message_id).collect::<Vec<_>>())
+            .bind(due.iter().map(|(_, next)| next.map(|(id, _)| id)).collect::<Vec<_>>())
+            .bind(due.iter().map(|(_, next)| next.map(|(_, at)| at)).collect::<Vec<_>>())
+            .bind(self.has_old_versions)
+            // The next due time follows from this reading. If the clock has stepped back since, a repair must find the row.
+            .bind(due.iter().map(|((_, timer), _)| timer.read_at).collect::<Vec<_>>())
+            .fetch_one(&mut *self.tx)
+            .timed("taking timers")
+            .await?;
         let fired = positions.iter().filter_map(|nth| due.get(usize::try_from(*nth).ok()?).copied());
         taken.0.extend(fired.map(|((tenant, timer), _)| (*tenant, &timer.name)));
         Ok(positions.len() as i64 == locked)
@@ -328,16 +244,18 @@ impl Store {
     /// Records each timer's error, and schedules a retry after its backoff. Concurrent failures on several brokers
     /// count as one attempt, and locked timers are skipped. Returns the number of postponed timers.
     pub async fn postpone_timers(&self, failed: &[(&Due, &str, Duration)], is_attempt: bool) -> StoreResult<u64> {
-        let done = sqlx::query(concat!(
+        let done = sqlx::query(
             "WITH free AS MATERIALIZED ( \
                SELECT u.*, t.place FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::int[], $6::text[], $7::float8[]) \
                  AS u (tenant, queue, key, message_id, attempts, error, backoff) \
-               CROSS JOIN LATERAL (SELECT ctid AS place",
-            row_named!(timers, "u", "AND message_id = u.message_id AND attempts = u.attempts"),
-            "FOR UPDATE SKIP LOCKED) t) \
+               CROSS JOIN LATERAL (SELECT ctid AS place \
+               FROM queen.timers WHERE tenant = u.tenant AND queue = u.queue AND key = u.key \
+                 AND message_id = u.message_id AND attempts = u.attempts \
+                 AND row_id > coalesce((SELECT * FROM queen.last_deletion(u.tenant, 'timers', u.queue, u.key)), -1) ORDER BY row_id DESC LIMIT 1 \
+               FOR UPDATE SKIP LOCKED) t) \
              UPDATE queen.timers t SET attempts = t.attempts + $8::bool::int, last_error = f.error, fired_at = statement_timestamp(), \
                fire_at = statement_timestamp() + make_interval(secs => f.backoff) FROM free f WHERE t.ctid = f.place",
-        ))
+        )
         .bind(failed.iter().map(|((tenant, _), ..)| tenant.0).collect::<Vec<_>>())
         .bind(failed.iter().map(|((_, timer), ..)| timer.name.queue.as_str()).collect::<Vec<_>>())
         .bind(failed.iter().map(|((_, timer), ..)| timer.name.key.as_str()).collect::<Vec<_>>())

@@ -9,13 +9,13 @@ use sqlx::{FromRow, Row};
 
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
 use crate::store::Connection;
+use crate::store::Store;
 use crate::store::cursors::acks::letters::{FiledLetter, bind_letters};
 use crate::store::cursors::acks::settlements::{CursorWrite, SpanRead, bind_writes, decode_span};
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTx;
 use crate::store::statement::sql_file;
-use crate::store::{Store, newest};
 
 /// Identifies a cursor by its partition and the name of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -142,12 +142,12 @@ impl AppendTx {
 
     /// Writes the new values of cursors that this transaction has locked.
     pub async fn move_cursors(&mut self, moves: &[CursorMove]) -> StoreResult<()> {
-        let query = sqlx::query(concat!(
+        let query = sqlx::query(
             "SELECT count(*), pg_current_xact_id()::text FROM queen.write_cursors(ARRAY ( \
-               SELECT (SELECT ctid FROM queen.log_consumers WHERE partition_id = n.partition_id AND",
-            newest!("group_id", "n.group_id"),
-            ") FROM unnest($1::bigint[], $2::int[]) AS n (partition_id, group_id)), $3, $4, $5, $6, $7, $8, $9)",
-        ))
+               SELECT (SELECT ctid FROM queen.log_consumers WHERE partition_id = n.partition_id \
+                 AND group_id BETWEEN n.group_id AND n.group_id ORDER BY group_id DESC LIMIT 1) \
+               FROM unnest($1::bigint[], $2::int[]) AS n (partition_id, group_id)), $3, $4, $5, $6, $7, $8, $9)",
+        )
         .bind(moves.iter().map(|m| m.partition.0).collect::<Vec<_>>())
         .bind(moves.iter().map(|m| m.group.0).collect::<Vec<_>>());
         let query = bind_writes(query, moves.iter().map(|m| (&m.write, None)));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::ids::{GroupId, QueueId, TenantId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, newest};
 
 const DURING: &str = "finding a group";
 
@@ -36,8 +36,7 @@ pub struct RecentDelivery {
 }
 
 const GROUPS: &str = "SELECT g.id, g.queue_id, q.name AS queue, coalesce(q.namespace, '') AS namespace, coalesce(q.task, '') AS task \
-     FROM unnest(CASE WHEN $3::text IS NULL THEN ARRAY (SELECT queue_id FROM queen.consumer_groups WHERE name = $2) \
-         ELSE ARRAY (SELECT id FROM queen.queues WHERE tenant = $1 AND name = $3) END) AS u (id), \
+     FROM unnest((SELECT * FROM queen.queues_of_group($1, $2, $3))) AS u (id), \
        LATERAL (SELECT name, namespace, task FROM queen.queues WHERE id = u.id AND (tenant = $1) IS TRUE OFFSET 0) q, \
        LATERAL (SELECT id, queue_id FROM queen.consumer_groups WHERE queue_id = u.id AND name = $2 OFFSET 0) g";
 
@@ -47,18 +46,15 @@ const REPORTED: &str = "WITH live AS MATERIALIZED (SELECT r.* FROM queen.brokers
      SELECT ARRAY (SELECT u.id FROM live, unnest(group_ids, waiting) AS u (id, pops) WHERE u.pops > 0 INTERSECT SELECT unnest($1::int[])) AS waiting, \
        ARRAY (SELECT unnest(pop_keys) FROM live INTERSECT SELECT unnest($2::bigint[])) AS pop_keys, (SELECT count(*) FROM live) AS brokers";
 
-const RECENT_DELIVERY: &str = concat!(
-    "SELECT g.queue, c.is_leased FROM unnest($1::int[], $2::int[], $3::text[]) AS g (id, queue_id, queue), \
+const RECENT_DELIVERY: &str = "SELECT g.queue, c.is_leased FROM unnest($1::int[], $2::int[], $3::text[]) AS g (id, queue_id, queue), \
        LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = g.queue_id OFFSET 0) p, \
        LATERAL (SELECT greatest(c.lease_acquired_at, c.handed_at) AS delivered_at, \
            (c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() OR ( \
              SELECT true FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND queen.index_key(group_id) = c.group_id \
                AND queen.index_key(partition_id) = c.partition_id AND queen.index_key(due_at) > statement_timestamp() \
                AND num_nonnulls(lease_id) = 1 LIMIT 1)) IS TRUE AS is_leased \
-         FROM queen.log_consumers c WHERE partition_id = p.id AND",
-    newest!("group_id", "g.id"),
-    ") c WHERE c.is_leased OR c.delivered_at BETWEEN statement_timestamp() - make_interval(secs => $4) AND clock_timestamp() LIMIT 1"
-);
+         FROM queen.cursor_by_key(p.id, g.id) c OFFSET 0) c \
+     WHERE c.is_leased OR c.delivered_at BETWEEN statement_timestamp() - make_interval(secs => $4) AND clock_timestamp() LIMIT 1";
 
 impl Store {
     /// Finds the group on one queue, or on all of the tenant's queues.

@@ -8,12 +8,11 @@ use uuid::Uuid;
 
 use crate::ids::TenantId;
 use crate::store::Store;
-use crate::store::dead_letters::letters_in;
-use crate::store::dead_letters::reasons::{ReasonKey, Search, or_sealed, reason_start};
+use crate::store::dead_letters::reasons::{ReasonKey, Search, or_sealed};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::inspect::console::REASON_CHARS;
 use crate::store::inspect::spellings::text_pattern;
-use crate::store::tenant_states::tenant_works;
+use crate::store::statement::sql_file;
 
 /// Each step of a job for one partition sorts that partition's dead letters. If it has this many, the job instead scans
 /// all dead letters in the order of an index.
@@ -128,31 +127,6 @@ macro_rules! columns {
     };
 }
 
-/// Expands to two queries: for the dead letters before the job's cutoff, and for those dated in the future.
-macro_rules! letters_after {
-    ($table:expr, $which:literal) => {
-        (
-            letters_after!($table, $which, "(d.failed_at, d.id) > ($6, $7) AND d.failed_at < $8"),
-            letters_after!($table, $which, "(d.failed_at, d.id) > ((SELECT greatest($6, $8, clock_timestamp())), $7)"),
-        )
-    };
-    ($table:expr, $which:literal, $range:literal) => {
-        concat!(
-            "SELECT d.id, d.failed_at, d.partition_id, d.queue_name, CASE WHEN ($3::text IS NULL OR d.group_name = $3) \
-                 AND (cardinality($4::uuid[]) = 0 OR d.id = ANY ($4)) AND ($10::text IS NULL OR d.reason ~ $10) \
-                 AND ($11::text IS NULL OR d.partition_name = $11) THEN ",
-            reason_start!("d.reason", "$5", "$10"),
-            " END AS reason FROM ",
-            $table,
-            " d WHERE ",
-            $which,
-            " AND ",
-            $range,
-            " ORDER BY d.failed_at, d.id LIMIT $9"
-        )
-    };
-}
-
 impl Store {
     /// Creates a job to replay or delete dead letters. Returns `None` if the tenant has `open_max` unfinished jobs.
     pub async fn create_letter_job(&self, order: &JobSpec, open_max: i64) -> StoreResult<Option<LetterJob>> {
@@ -209,9 +183,8 @@ impl Store {
     pub async fn take_letter_job(&self, length: Duration) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
             "UPDATE queen.letter_jobs SET holder = $2, due_at = now() + make_interval(secs => $1) \
-             WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() AND",
-            tenant_works!(),
-            "ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \
+             WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() \
+               AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \
              RETURNING ",
             columns!()
         ))
@@ -262,29 +235,21 @@ impl Store {
     ) -> StoreResult<Vec<ScannedLetter>> {
         let choice = &job.order.choice;
         let partitions = self.partitions_to_sort(choice).await?;
-        let (before_cutoff, in_future) = match choice.queue {
-            _ if partitions.is_some() => letters_after!(letters_in!("$12"), "d.tenant = $1"),
-            Some(_) => letters_after!(
-                "queen.dead_letters",
-                "d.queue_id = (SELECT id FROM queen.queues WHERE tenant = $1 AND name = $2)"
-            ),
-            None => letters_after!("queen.dead_letters", "d.tenant = $1 AND $2::text IS NULL"),
-        };
-        let page = self.scan_letters(before_cutoff, key, job, partitions.as_deref(), limit).await?;
+        let page = self.scan_letters(false, key, job, partitions.as_deref(), limit).await?;
         // Only a job without a `before` filter has its cutoff after its start, by one microsecond.
         let has_before_filter = choice.before.is_some_and(|before| before <= job.created_at);
         if !page.is_empty() || has_before_filter {
             return Ok(page);
         }
         // A time in the future comes from a clock that was ahead, so these dead letters are older than the job too.
-        self.scan_letters(in_future, key, job, partitions.as_deref(), limit).await
+        self.scan_letters(true, key, job, partitions.as_deref(), limit).await
     }
 
     /// Returns the selected partitions, unless all are selected or they have too many dead letters to sort.
     async fn partitions_to_sort(&self, choice: &LetterSelection) -> StoreResult<Option<Vec<i64>>> {
         let Some(name) = &choice.partition else { return Ok(None) };
         let partitions = self.partitions_with_letters(choice.tenant, choice.queue.as_deref(), name).await?;
-        let sql = concat!("SELECT count(*) < $2 FROM (SELECT FROM ", letters_in!("$1"), " d LIMIT $2::bigint) d");
+        let sql = "SELECT count(*) < $2 FROM (SELECT FROM queen.letters_in($1) d LIMIT $2::bigint) d";
         let query = sqlx::query_scalar(sql).bind(&partitions).bind(SORTED_MAX);
         let are_few: bool = query.fetch_one(&self.pool).timed("listing dead letters").await?;
         Ok(are_few.then_some(partitions))
@@ -292,7 +257,7 @@ impl Store {
 
     async fn scan_letters(
         &self,
-        sql: &'static str,
+        in_future: bool,
         key: &dyn ReasonKey,
         job: &LetterJob,
         partitions: Option<&[i64]>,
@@ -300,7 +265,7 @@ impl Store {
     ) -> StoreResult<Vec<ScannedLetter>> {
         let choice = &job.order.choice;
         let pattern = text_pattern(&choice.text);
-        let mut letters: Vec<ScannedLetter> = sqlx::query_as(sql)
+        let mut letters: Vec<ScannedLetter> = sqlx::query_as(sql_file!("letters_after"))
             .bind(choice.tenant.0)
             .bind(&choice.queue)
             .bind(&choice.group)
@@ -313,6 +278,7 @@ impl Store {
             .bind(pattern.as_deref().map(or_sealed))
             .bind(&choice.partition)
             .bind(partitions)
+            .bind(in_future)
             .fetch_all(&self.pool)
             .timed("listing dead letters")
             .await?;
@@ -327,12 +293,9 @@ impl Store {
 
     /// Deletes up to `rows_max` dead-letter jobs that ended more than a week ago, and returns how many it deleted.
     pub async fn purge_letter_jobs(&self, rows_max: i64) -> StoreResult<u64> {
-        let sql = concat!(
-            "DELETE FROM queen.letter_jobs WHERE id = ANY (ARRAY( \
-               SELECT id FROM queen.letter_jobs WHERE ended_at < now() - interval '7 days' AND",
-            tenant_works!(),
-            "LIMIT $1 FOR UPDATE SKIP LOCKED))"
-        );
+        let sql = "DELETE FROM queen.letter_jobs WHERE id = ANY (ARRAY( \
+               SELECT id FROM queen.letter_jobs WHERE ended_at < now() - interval '7 days' \
+                 AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) LIMIT $1 FOR UPDATE SKIP LOCKED))";
         Ok(sqlx::query(sql).bind(rows_max).execute(&self.pool).timed("letter jobs").await?.rows_affected())
     }
 }

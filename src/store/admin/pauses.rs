@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
+use crate::store::Store;
 use crate::store::catalog::groups::SeedWait;
-use crate::store::catalog::pauses::{Pause, pause_columns};
+use crate::store::catalog::pauses::Pause;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::PartitionKey;
-use crate::store::{Store, newest};
 
 const DURING: &str = "pausing a partition";
 
@@ -40,15 +40,11 @@ impl PauseTarget {
     }
 }
 
-const TARGET: &str = concat!(
-    "SELECT q.id AS queue_id, p.id AS partition_id, (q.group_expiry_seconds > 0) IS TRUE AS expires_groups, CASE WHEN g.mode IS NOT NULL \
-         OR (SELECT true FROM queen.log_consumers WHERE partition_id = p.id AND",
-    newest!("group_id", "g.id"),
-    ") THEN g.id END AS group_id FROM (SELECT) one \
+const TARGET: &str = "SELECT q.id AS queue_id, p.id AS partition_id, (q.group_expiry_seconds > 0) IS TRUE AS expires_groups, CASE WHEN g.mode IS NOT NULL \
+         OR (SELECT true FROM queen.cursor_by_key(p.id, g.id)) THEN g.id END AS group_id FROM (SELECT) one \
      LEFT JOIN LATERAL (SELECT id, group_expiry_seconds FROM queen.queues WHERE tenant = $1 AND name = $2 OFFSET 0) q ON true \
      LEFT JOIN LATERAL (SELECT id, mode FROM queen.consumer_groups WHERE queue_id = q.id AND name = $3 OFFSET 0) g ON true \
-     LEFT JOIN LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id AND name = $4 LIMIT 1) p ON true"
-);
+     LEFT JOIN LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id AND name = $4 LIMIT 1) p ON true";
 
 /// `$3` is true for a pause, which lasts `$4` seconds or else until a resume. A resume leaves an unpaused cursor alone,
 /// because a write could abort an application's open ack.
@@ -56,15 +52,13 @@ const TARGET: &str = concat!(
 /// An earlier pause can date from a clock that was ahead. The new one then counts from that time too, so that it keeps its
 /// length when both are repaired (`store/clock/repair.rs`). A pause without an end replaces one that crashes have caused, so a retry
 /// does not end it.
-const SWITCH: &str = concat!(
-    "UPDATE queen.log_consumers c SET (paused_until, pause_set_at) = ( \
+const SWITCH: &str = "WITH switched AS (UPDATE queen.log_consumers c SET (paused_until, pause_set_at) = ( \
        SELECT greatest(c.paused_until, ends_at), CASE WHEN c.paused_until >= ends_at AND $4 IS NOT NULL THEN c.pause_set_at ELSE set_at END \
        FROM greatest(clock_timestamp(), CASE WHEN isfinite(c.paused_until) THEN c.pause_set_at END) set_at, \
          coalesce(set_at + make_interval(secs => $4), 'infinity') ends_at WHERE $3) \
      WHERE c.partition_id = $1 AND c.group_id = $2 AND ($3 OR c.paused_until IS NOT NULL) \
-       AND (SELECT NOT fenced OR queen.check_queue(queue_id) FROM queen.consumer_groups WHERE id = $2) RETURNING ",
-    pause_columns!("c")
-);
+       AND (SELECT NOT fenced OR queen.check_queue(queue_id) FROM queen.consumer_groups WHERE id = $2) RETURNING c) \
+     SELECT w.is_paused, w.pause_ends_at FROM switched, queen.cursor_wait(c, true, statement_timestamp()) w";
 
 /// A census skips a finished partition unless its row has been written. This runs after the pause has committed, because a
 /// partition must not stay locked while an application holds the cursor.

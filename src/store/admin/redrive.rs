@@ -9,7 +9,6 @@ use crate::ids::{QueueId, TenantId};
 use crate::store::Store;
 use crate::store::catalog::queues::QueueRow;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::tenant_states::tenant_works;
 
 const DURING: &str = "move tasks";
 
@@ -41,6 +40,7 @@ pub struct RedriveTask {
     pub created_at: DateTime<Utc>,
 }
 
+/// The columns of [`RedriveTask`].
 macro_rules! columns {
     () => {
         " id, queue_id, destination, per_second, state, total, moved, error, holder, created_at "
@@ -88,9 +88,9 @@ impl Store {
     pub async fn take_redrive_task(&self, length: Duration) -> StoreResult<Option<RedriveTask>> {
         let sql = concat!(
             "UPDATE queen.move_tasks SET holder = $2, due_at = now() + make_interval(secs => $1) \
-             WHERE id = (SELECT id FROM queen.move_tasks WHERE due_at <= now() AND",
-            tenant_works!(),
-            "ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING",
+             WHERE id = (SELECT id FROM queen.move_tasks WHERE due_at <= now() \
+               AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) \
+             ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING",
             columns!()
         );
         let query = sqlx::query_as(sql).bind(length.as_secs_f64()).bind(Uuid::new_v4());
@@ -108,12 +108,9 @@ impl Store {
 
     /// Deletes up to `rows_max` finished tasks that started more than a week ago, and returns how many it deleted.
     pub async fn purge_redrive_tasks(&self, rows_max: i64) -> StoreResult<u64> {
-        let sql = concat!(
-            "DELETE FROM queen.move_tasks WHERE id = ANY (ARRAY ( \
-               SELECT id FROM queen.move_tasks WHERE due_at IS NULL AND created_at < now() - interval '7 days' AND",
-            tenant_works!(),
-            "LIMIT $1 FOR UPDATE SKIP LOCKED))"
-        );
+        let sql = "DELETE FROM queen.move_tasks WHERE id = ANY (ARRAY ( \
+               SELECT id FROM queen.move_tasks WHERE due_at IS NULL AND created_at < now() - interval '7 days' \
+                 AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) LIMIT $1 FOR UPDATE SKIP LOCKED))";
         Ok(sqlx::query(sql).bind(rows_max).execute(&self.pool).timed(DURING).await?.rows_affected())
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-use crate::store::admin::seeks::{SeekTo, Unread, first_page, page_after, seek_targets};
-use crate::store::catalog::positions::{position_of, unfinished};
+use crate::store::admin::seeks::{SeekTo, Unread, first_page, page_after};
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// What moving a consumer group's cursors would change, summed over the partitions that were examined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, sqlx::FromRow)]
@@ -37,31 +37,6 @@ impl SeekPreview {
     }
 }
 
-const PREVIEW: &str = concat!(
-    "WITH RECURSIVE lanes AS MATERIALIZED ( \
-       SELECT p.id, p.log_start, p.last_offset, p.last_write_at FROM queen.log_partitions p WHERE p.id = ANY ($1)), ",
-    seek_targets!(),
-    " SELECT count(*) AS partitions, coalesce(sum(greatest(w.done - n.committed, 0) - d.later), 0)::bigint AS again, \
-        coalesce(sum(greatest(n.committed - w.done, 0) + d.earlier), 0)::bigint AS skipped, \
-        count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
-          + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
-        coalesce(sum(greatest(n.committed - w.done, 0) + d.earlier) FILTER (WHERE c.committed IS NOT NULL), 0)::bigint AS unread, \
-        count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() AND n.committed <= w.done) \
-          + coalesce(sum((SELECT count(DISTINCT lease_id) FROM queen.deliveries WHERE c.message_leases > 0 AND partition_id = c.partition_id \
-            AND group_id = c.group_id AND log_offset > n.committed AND due_at > statement_timestamp())), 0)::bigint AS rewound_leases, \
-        coalesce(sum((SELECT count(*) FROM queen.dead_letters WHERE partition_id = n.id AND log_offset > least(n.committed, w.done) \
-          AND (group_name = (SELECT name FROM queen.consumer_groups WHERE id = $2)) IS TRUE)), 0)::bigint AS letters \
-      FROM places n CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = n.id LIMIT 1) p \
-      LEFT JOIN LATERAL ",
-    position_of!("$2"),
-    " c ON true \
-      CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), c.handed_out, p.log_start - 1) AS done) w \
-      CROSS JOIN LATERAL (SELECT count(*) FILTER (WHERE d.log_offset > n.committed) AS later, \
-        count(*) FILTER (WHERE d.log_offset <= n.committed) AS earlier FROM ",
-    unfinished!(),
-    " d) d"
-);
-
 impl Store {
     /// Counts the messages that a seek to `to` would repeat or skip. Stops after about `partitions_max` partitions.
     /// Returns `None` if no partition matches.
@@ -78,7 +53,7 @@ impl Store {
         let (mut page, mut last) = first_page(&mut tx, queue, partition).await?;
         let mut sums = SeekPreview::default();
         while !page.is_empty() {
-            let step: SeekPreview = sqlx::query_as(PREVIEW)
+            let step: SeekPreview = sqlx::query_as(sql_file!("preview_seek"))
                 .bind(&page)
                 .bind(group.map(|group| group.0))
                 .bind(at)

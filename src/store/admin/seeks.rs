@@ -10,13 +10,11 @@ use chrono::{DateTime, Utc};
 use sqlx::Executor;
 
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
-use crate::store::catalog::columns::consumed;
-use crate::store::catalog::new_rows::insert_cursors;
-use crate::store::catalog::positions::start_of;
 use crate::store::catalog::sought_groups::register_sought;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 use crate::store::unordered::changes::delete_abandoned;
-use crate::store::{Store, StoreError, Transaction, newest};
+use crate::store::{Store, StoreError, Transaction};
 
 /// The position to which a seek moves a consumer group's cursors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -70,94 +68,6 @@ pub struct SeekResult {
 const STEP_PARTITIONS: i64 = 1_000;
 /// The number of dead letters after which a rewind starts another statement, so that none reaches its timeout.
 const STATEMENT_LETTERS: i64 = 100_000;
-
-/// SQL that computes a seek's new cursor position for each partition. It reads the partitions from the CTE `lanes` and
-/// defines the CTE `places`. The target is the time `$3`, the offset `$4`, or the end if both are NULL.
-///
-/// A time is found by binary search, because commit times never decrease within a partition (I7). No search is needed
-/// if the time lies before all retained messages or after the last write.
-macro_rules! seek_targets {
-    () => {
-        "places AS ( \
-           SELECT l.*, CASE \
-             WHEN $4::bigint IS NOT NULL THEN least(greatest($4, l.log_start) - 1, l.last_offset) \
-             WHEN $3::timestamptz IS NULL OR l.last_write_at < $3 THEN l.last_offset \
-             WHEN (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = l.id \
-                   AND s.base_offset >= l.log_start ORDER BY s.base_offset LIMIT 1) >= $3 THEN l.log_start - 1 \
-             ELSE ( \
-               WITH RECURSIVE search (low, high) AS ( \
-                 SELECT l.log_start, l.last_offset + 1 \
-                 UNION ALL \
-                 SELECT CASE WHEN s.created_at >= $3 THEN low ELSE s.base_offset + s.message_count END, \
-                   CASE WHEN s.created_at >= $3 THEN greatest(s.base_offset, low) ELSE high END \
-                 FROM search CROSS JOIN LATERAL ( \
-                   SELECT * FROM queen.log_segments s WHERE s.partition_id = l.id \
-                     AND s.base_offset <= (low + high) / 2 ORDER BY s.base_offset DESC LIMIT 1) s \
-                 WHERE low < high) \
-               SELECT min(high) - 1 FROM search) END AS committed \
-           FROM lanes l)"
-    };
-}
-pub(super) use seek_targets;
-
-/// Moves the cursors of group `$2` in the partitions `$1`. It first locks the partitions against deletion, which does
-/// not block pushes. It then writes the cursors. Both happen in partition id order.
-///
-/// `$6` is true for a seek of one partition, and false for a seek of the whole queue. `$5` is the sequence number of
-/// the group's latest whole-queue seek, which may still be running.
-///
-/// - A seek of one partition stores `$5` in the cursor.
-/// - A seek of the whole queue skips cursors that hold `$5`, because a newer seek has moved them. It also skips cursors
-///   that are already at the target and have no lease or retry state.
-///
-/// `$7` is true for a seek that only rewinds. It leaves a cursor alone that has not reached the target. If an unordered
-/// partition has unfinished messages before the target, it lowers only `handed_out`, so that they keep their deliveries.
-/// These decisions need no lock: a concurrent pop or ack only moves a cursor forwards, and counts as later than the seek.
-///
-/// Returns the number of partitions, the number of skipped messages, and whether another transaction created one of the
-/// cursors concurrently. The statement cannot see such a cursor, so the caller must then run the statement again.
-const SEEK: &str = concat!(
-    "WITH RECURSIVE lanes AS MATERIALIZED ( \
-       SELECT p.id, p.log_start, p.last_offset, p.last_write_at FROM queen.log_partitions p \
-       WHERE p.id = ANY ($1) ORDER BY p.id FOR KEY SHARE), \
-     reader AS MATERIALIZED (SELECT * FROM queen.consumer_groups WHERE id = $2), ",
-    seek_targets!(),
-    ", compared AS MATERIALIZED ( \
-       SELECT p.id, p.committed, $2::int AS group_id, CASE WHEN $6::boolean THEN $5::int END AS sought_after, \
-         c.committed IS NULL AS is_missing, c.committed IS NOT NULL OR g.mode IS NOT NULL AS has_position, \
-         greatest(c.committed, c.handed_out, p.log_start - 1, CASE WHEN c.committed IS NULL AND g.mode IS NOT NULL THEN ",
-    start_of!(),
-    " END) AS reached, \
-         (SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = p.id AND group_id = g.id \
-           AND log_offset > greatest(c.committed, p.log_start - 1) AND log_offset <= p.committed) AS unfinished_before \
-       FROM (SELECT * FROM places OFFSET 0) p CROSS JOIN reader g \
-       LEFT JOIN LATERAL (SELECT committed, handed_out, sought_after FROM queen.log_consumers WHERE partition_id = p.id AND",
-    newest!("group_id", "$2"),
-    ") c ON true WHERE $6 OR c.sought_after IS DISTINCT FROM $5), \
-     targets AS MATERIALIZED (SELECT *, $7::boolean AND unfinished_before > 0 AS keeps_deliveries FROM compared \
-       WHERE NOT $7 OR NOT has_position OR committed < reached OR committed = reached AND unfinished_before = 0 ORDER BY id), \
-     missing AS MATERIALIZED (SELECT * FROM targets WHERE is_missing), \
-     created AS (",
-    insert_cursors!("missing", "committed, sought_after", "committed, sought_after"),
-    "RETURNING partition_id), \
-     moved AS (UPDATE queen.log_consumers c SET sought_after = t.sought_after, total_consumed = ",
-    consumed!(),
-    ", committed = CASE WHEN t.keeps_deliveries THEN least(c.committed, t.committed) ELSE t.committed END, \
-         handed_out = CASE WHEN t.keeps_deliveries THEN t.committed END, handed_at = CASE WHEN t.keeps_deliveries THEN c.handed_at END, \
-         next_due = CASE WHEN t.keeps_deliveries THEN c.next_due END, \
-         running = CASE WHEN t.keeps_deliveries THEN (SELECT array_agg(slot) FROM unnest(c.running) slot WHERE slot <= t.committed) END, \
-         batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, worker_id = NULL, \
-         lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, last_error = NULL, \
-         paused_until = CASE WHEN NOT queen.has_crash_pause(c) THEN c.paused_until END \
-       FROM targets t WHERE NOT t.is_missing AND c.partition_id = ANY (ARRAY[t.id]) AND c.group_id = t.group_id \
-         AND ($6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
-           (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) \
-           OR num_nonnulls(c.handed_out, c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends, c.last_error) > 0)))) \
-     SELECT count(*), \
-       (SELECT coalesce(sum(greatest(committed - reached, 0) + unfinished_before), 0)::bigint FROM targets \
-        WHERE NOT $7 AND (NOT is_missing OR id IN (SELECT partition_id FROM created))), \
-       (SELECT count(*) FROM created) < (SELECT count(*) FROM missing) FROM lanes"
-);
 
 impl Store {
     /// Durably moves a group's cursors in a whole queue or in one partition. This releases the group's leases and
@@ -256,7 +166,11 @@ async fn move_cursors(
     let (mut passed, mut deleted) = (0, 0);
     // Repeats if a cursor was created concurrently. The loop ends, because no cursor can be deleted meanwhile.
     loop {
-        let moving = sqlx::query_as::<_, (i64, i64, bool)>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
+        let moving = sqlx::query_as::<_, (i64, i64, bool)>(sql_file!("seek"))
+            .bind(partitions)
+            .bind(group.0)
+            .bind(at)
+            .bind(offset);
         let moving = moving.bind(seeks).bind(is_alone).bind(unread == Unread::Keep);
         let mut moved = moving.fetch_one(&mut **tx).timed("seek").await;
         if moved.is_ok() {

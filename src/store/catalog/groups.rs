@@ -3,11 +3,8 @@
 use chrono::{DateTime, Utc};
 
 use crate::ids::{GroupId, PartitionId, QueueId, TenantId};
-use crate::store::catalog::columns::partition_created_at;
-use crate::store::catalog::new_rows::insert_cursors;
-use crate::store::catalog::positions::start_of;
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, newest};
 
 /// Where a consumer group starts reading a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,36 +65,6 @@ impl GroupRow {
     }
 }
 
-/// A `WITH` clause whose last part, `seeded`, creates missing cursors. `$keys` selects their group and partition ids. If
-/// `$is_short` is true, it waits as [`SeedWait::Short`] describes.
-macro_rules! seed_cursors {
-    ($keys:literal, $is_short:literal) => {
-        concat!(
-            "WITH p AS MATERIALIZED ( \
-               SELECT u.group_id, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at FROM (SELECT ",
-            $keys,
-            " WHERE NOT ",
-            $is_short,
-            " OR set_config('lock_timeout', '50ms', true) <> '') AS u (group_id, partition_id) \
-               JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
-               ORDER BY u.partition_id FOR KEY SHARE OF p), \
-             kept AS MATERIALIZED ( \
-               SELECT id FROM queen.consumer_groups \
-               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) AND (NOT fenced OR queen.check_queue(queue_id)) ORDER BY id FOR KEY SHARE), \
-             placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
-            $crate::store::catalog::positions::start_of!(),
-            " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
-               WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id \
-                 AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
-            $crate::store::newest!("group_id", "p.group_id"),
-            ") IS NULL), seeded AS (",
-            $crate::store::catalog::new_rows::insert_cursors!("placed", "committed", "committed"),
-            "RETURNING 1) "
-        )
-    };
-}
-pub(in crate::store) use seed_cursors;
-
 impl Store {
     pub async fn find_group(&self, queue: QueueId, name: &str) -> StoreResult<Option<GroupRow>> {
         sqlx::query_as(
@@ -111,14 +78,13 @@ impl Store {
         .await
     }
 
-    /// Creates the missing cursors, each at its group's start position. It locks the partitions and then the groups, so
-    /// that no cursor is created for a deleted group.
+    /// Creates the missing cursors, each at its group's start position.
     ///
     /// The commit is asynchronous, so a database crash can lose the new cursors. No message is skipped as a result,
     /// because the next durable commit, such as that of a push, also flushes the cursors to disk.
     pub async fn seed_cursors(&self, missing: &[(GroupId, PartitionId)], wait: SeedWait) -> StoreResult<()> {
         let (groups, partitions): (Vec<i32>, Vec<i64>) = missing.iter().map(|(g, p)| (g.0, p.0)).unzip();
-        let query = sqlx::query(concat!(seed_cursors!("unnest($1::int[]), unnest($2::bigint[])", "$3"), "SELECT"));
+        let query = sqlx::query("SELECT queen.seed_cursors($1, $2, $3)");
         let query = query.bind(groups).bind(partitions).bind(wait == SeedWait::Short);
         match query.execute(&self.claims).timed("seeding cursors").await {
             Err(error) if wait == SeedWait::Short && error.is_lock_timeout() => Ok(()),
@@ -185,22 +151,7 @@ impl Store {
 
 /// Creates the missing cursors of group `$3` in the next 1000 partitions of a queue, skipping partitions created after
 /// the group's first pop. Returns the last partition name that it read, or NULL if none was left.
-const SEED_OLDER: &str = concat!(
-    "WITH page AS MATERIALIZED ( \
-       SELECT id, name FROM queen.log_partitions WHERE queue_id = $1 AND name >= coalesce($2, '') AND name IS DISTINCT FROM $2 \
-       ORDER BY name LIMIT 1000), \
-     older AS MATERIALIZED ( \
-       SELECT p.*, $3::int AS group_id FROM queen.log_partitions p \
-       WHERE p.id = ANY (ARRAY(SELECT id FROM page)) ORDER BY p.id FOR KEY SHARE), \
-     kept AS MATERIALIZED (SELECT id FROM queen.consumer_groups WHERE id = $3 AND (NOT fenced OR queen.check_queue(queue_id)) FOR KEY SHARE), \
-     placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
-    start_of!(),
-    " AS committed FROM older p JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[p.group_id]) \
-       WHERE g.id = ANY (ARRAY(SELECT id FROM kept)) AND g.mode <> 'all' AND ",
-    partition_created_at!(),
-    " <= g.registered_at AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
-    newest!("group_id", "g.id"),
-    ") IS NULL), made AS (",
-    insert_cursors!("placed", "committed", "committed"),
-    ") SELECT max(name) FROM page"
-);
+const SEED_OLDER: &str = "SELECT last, queen.seed_cursors(array_fill($3::int, ARRAY[cardinality(older)]), older, false) FROM ( \
+       SELECT max(p.name) AS last, \
+         coalesce(array_agg(p.id) FILTER (WHERE g.mode <> 'all' AND queen.partition_created_at(p) <= g.registered_at), '{}') AS older \
+       FROM queen.ascending_page($1, $2, 1000) p LEFT JOIN queen.consumer_groups g ON g.id = $3) page";

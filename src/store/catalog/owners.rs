@@ -3,17 +3,16 @@
 use uuid::Uuid;
 
 use crate::ids::{LeaseId, PartitionId, TenantId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, newest};
 
 impl Store {
     /// Returns the tenant of each of these partitions that exists.
     pub async fn partition_tenants(&self, partitions: &[PartitionId]) -> StoreResult<Vec<(PartitionId, TenantId)>> {
-        let rows: Vec<(i64, Uuid)> = sqlx::query_as(concat!(
-            "SELECT p.id, q.tenant FROM unnest($1::bigint[]) AS u (id) CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
-            newest!("id", "u.id"),
-            ") p CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.id = p.queue_id LIMIT 1) q",
-        ))
+        let rows: Vec<(i64, Uuid)> = sqlx::query_as(
+            "SELECT p.id, q.tenant FROM unnest($1::bigint[]) AS u (id), queen.partition_by_id(u.id) p, \
+               LATERAL (SELECT * FROM queen.queues q WHERE q.id = p.queue_id LIMIT 1) q",
+        )
         .bind(partitions.iter().map(|id| id.0).collect::<Vec<_>>())
         .fetch_all(&self.pool)
         .timed("finding a partition")

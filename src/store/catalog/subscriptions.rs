@@ -16,8 +16,8 @@ use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
 use crate::store::catalog::registrations::log_new_groups;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::tenant_states::tenant_works;
-use crate::store::{Store, Transaction, optional_name};
+use crate::store::statement::sql_file;
+use crate::store::{Store, Transaction};
 
 /// A consumer group that is waiting for a queue to be created, with the settings that it asked for.
 #[derive(Clone, Debug)]
@@ -38,25 +38,10 @@ const NEEDS_WRITE: &str = "SELECT EXISTS ( \
          FROM queen.queue_subscriptions s \
          WHERE s.tenant = u.tenant AND s.queue_name = u.queue_name AND s.group_name = u.group_name) IS NOT TRUE)";
 
-const SUBSCRIBE_TO_QUEUES: &str = "INSERT INTO queen.queue_subscriptions AS s \
-       (tenant, queue_name, group_name, mode, subscribed_at, conflation, seen_at, snapshot, snapshot_origin) \
-     SELECT DISTINCT ON (tenant, queue_name, group_name) \
-       tenant, queue_name, group_name, mode, least(instant, clock_timestamp()), conflation, clock_timestamp(), \
-       pg_current_snapshot(), (SELECT queen.xid_origin()) \
-     FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::text[], $6::timestamptz[]) \
-       AS u (tenant, queue_name, group_name, conflation, mode, instant) \
-     WHERE (SELECT 1 FROM queen.queues q WHERE q.tenant = u.tenant AND q.name = u.queue_name) IS NULL \
-     ORDER BY tenant, queue_name, group_name, conflation NULLS LAST \
-     ON CONFLICT (tenant, queue_name, group_name) DO UPDATE \
-     SET conflation = coalesce(s.conflation, excluded.conflation), seen_at = excluded.seen_at \
-     RETURNING tenant::text, queue_name, group_name, xmax = '0'";
-
-const EXPIRE_QUEUE_SUBSCRIPTIONS: &str = concat!(
-    "DELETE FROM queen.queue_subscriptions WHERE ctid = ANY (ARRAY( \
-       SELECT ctid FROM queen.queue_subscriptions WHERE seen_at < statement_timestamp() - interval '7 days' AND",
-    tenant_works!(),
-    "ORDER BY seen_at LIMIT 5000 FOR UPDATE SKIP LOCKED))"
-);
+const EXPIRE_QUEUE_SUBSCRIPTIONS: &str = "DELETE FROM queen.queue_subscriptions WHERE ctid = ANY (ARRAY( \
+       SELECT ctid FROM queen.queue_subscriptions WHERE seen_at < statement_timestamp() - interval '7 days' \
+         AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) \
+       ORDER BY seen_at LIMIT 5000 FOR UPDATE SKIP LOCKED))";
 
 /// Renews a row of `queen.label_subscriptions` and returns its settings. Such a subscription expires after ten minutes.
 /// To leave a margin, the statement does nothing if the last renewal was more than nine minutes ago.
@@ -65,35 +50,8 @@ const RENEW_LABEL: &str = "UPDATE queen.label_subscriptions SET seen_at = clock_
        AND seen_at > clock_timestamp() - interval '9 minutes' \
      RETURNING mode, subscribed_at, conflation";
 
-/// Subscribes a group to future queues with a given `namespace` or `task` option, and returns the stored settings.
-///
-/// The subscription expires after ten minutes without a pop, so that an abandoned group does not block retention on new
-/// queues. Renewing an expired subscription adds the group to the queues that it missed.
-const SUBSCRIBE_TO_LABEL: &str = "WITH caught_up AS ( \
-       INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, filter_open) \
-       SELECT q.id, s.group_name, s.mode, \
-         CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at \
-           WHEN q.created_at > clock_timestamp() THEN least(s.seen_at, clock_timestamp()) - interval '1 minute' \
-           ELSE q.created_at - interval '1 minute' END, \
-         clock_timestamp(), s.conflation, true \
-       FROM queen.label_subscriptions s CROSS JOIN LATERAL ( \
-         SELECT id, created_at FROM queen.queues WHERE id = ANY (CASE WHEN $2 = '' \
-             THEN ARRAY (SELECT id FROM queen.queues WHERE queen.index_key(tenant) = $1 AND queen.index_key(task) = $3) \
-             ELSE ARRAY (SELECT id FROM queen.queues WHERE queen.index_key(tenant) = $1 AND queen.index_key(namespace) = $2) END) \
-           AND s.task IN ('', task) AND created_at > s.seen_at ORDER BY id + 0 FOR KEY SHARE) q \
-       WHERE s.tenant = $1 AND s.namespace = $2 AND s.task = $3 AND s.group_name = $4 \
-         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = q.id AND g.name = s.group_name) IS NULL \
-       ON CONFLICT (queue_id, name) DO NOTHING) \
-     INSERT INTO queen.label_subscriptions \
-       (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at, snapshot, snapshot_origin) \
-     VALUES ($1, $2, $3, $4, $5, least($6, clock_timestamp()), $7, clock_timestamp(), pg_current_snapshot(), queen.xid_origin()) \
-     ON CONFLICT (tenant, namespace, task, group_name) DO UPDATE SET seen_at = excluded.seen_at \
-     RETURNING mode, subscribed_at, conflation";
-
-const EXPIRE_LABEL_SUBSCRIPTIONS: &str = concat!(
-    "DELETE FROM queen.label_subscriptions WHERE seen_at < clock_timestamp() - interval '7 days' AND",
-    tenant_works!()
-);
+const EXPIRE_LABEL_SUBSCRIPTIONS: &str = "DELETE FROM queen.label_subscriptions WHERE seen_at < clock_timestamp() - interval '7 days' \
+         AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))";
 
 impl Store {
     /// Records that these groups are waiting for queues that do not exist yet. Returns whether a write was needed. If
@@ -110,7 +68,11 @@ impl Store {
         }
         let (modes, instants): (Vec<_>, Vec<_>) = subscriptions.iter().map(|s| s.wanted.start.columns()).unzip();
         let mut tx = self.begin_without_new_queues("creating groups").await?;
-        let insert = sqlx::query_as(SUBSCRIBE_TO_QUEUES).bind(&tenants).bind(&queues).bind(&groups).bind(&conflations);
+        let insert = sqlx::query_as(sql_file!("subscribe_to_queues"))
+            .bind(&tenants)
+            .bind(&queues)
+            .bind(&groups)
+            .bind(&conflations);
         let written: Vec<(String, String, String, bool)> =
             insert.bind(modes).bind(instants).fetch_all(&mut *tx).timed("creating groups").await?;
         sqlx::query(EXPIRE_QUEUE_SUBSCRIPTIONS).execute(&mut *tx).timed("creating groups").await?;
@@ -140,7 +102,8 @@ impl Store {
         }
         let (mode, instant) = wanted.start.columns();
         let mut tx = self.begin_without_new_queues("subscribing to a label").await?;
-        let insert = keyed(SUBSCRIBE_TO_LABEL).bind(mode).bind(instant).bind(wanted.conflation == Some(true));
+        let insert =
+            keyed(sql_file!("subscribe_to_label")).bind(mode).bind(instant).bind(wanted.conflation == Some(true));
         let row = insert.fetch_one(&mut *tx).timed("subscribing to a label").await?;
         sqlx::query(EXPIRE_LABEL_SUBSCRIPTIONS).execute(&mut *tx).timed("subscribing to a label").await?;
         tx.commit().timed("subscribing to a label").await?;
@@ -169,12 +132,8 @@ impl Store {
     ///
     /// Returns the names of the missing queues whose subscriptions were deleted.
     pub async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<Vec<String>> {
-        let by_name = concat!(
-            "DELETE FROM queen.queue_subscriptions \
-             WHERE tenant = $1 AND group_name = $2 AND ",
-            optional_name!("queue_name", "$3"),
-            " RETURNING queue_name"
-        );
+        let by_name = "DELETE FROM queen.queue_subscriptions \
+             WHERE tenant = $1 AND group_name = $2 AND queen.matches_name(queue_name, $3) RETURNING queue_name";
         let by_label = "DELETE FROM queen.label_subscriptions s WHERE tenant = $1 AND group_name = $2 \
                AND ($3::text IS NULL OR mode <> 'new' AND (SELECT s.namespace IN ('', q.namespace) AND s.task IN ('', q.task) \
                  FROM queen.queues q WHERE q.tenant = $1 AND q.name = $3))";

@@ -11,8 +11,6 @@ use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTxOptions;
-use crate::store::names::row_named;
-use crate::store::tenant_states::tenant_works;
 
 /// When a key's expiry was computed.
 pub(super) const WRITTEN_AT: &str = "CASE WHEN expires_at IS NOT NULL THEN coalesce(expiry_set_at, updated_at) END";
@@ -40,9 +38,8 @@ impl Store {
     pub async fn repair_keys(&self, pages: Pages, repair: &Repair) -> StoreResult<()> {
         let sql = format!(
             "SELECT tenant, ns, key, expires_at, {WRITTEN_AT} AS written_at, now() FROM queen.kv t \
-             WHERE {IN_PAGES} AND {} AND {}",
-            is_future(WRITTEN_AT),
-            tenant_works!()
+             WHERE {IN_PAGES} AND {} AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))",
+            is_future(WRITTEN_AT)
         );
         let query = sqlx::query_as(AssertSqlSafe(sql)).bind(pages.start()).bind(pages.end());
         let mut keys: Vec<FutureKey> = query.fetch_all(&self.pool).timed(REPAIRING).await?;
@@ -60,16 +57,17 @@ impl Store {
         locks.dedup();
         let mut tx = self.begin_append(AppendTxOptions::TRANSACTION.with_lock_timeout()).await?;
         tx.wait_for_names(&locks).await?;
-        sqlx::query(concat!(
+        sqlx::query(
             "WITH unchanged AS MATERIALIZED (SELECT n.new_expiry, k.place \
                FROM unnest($1::uuid[], $2::text[], $3::text[], $4::timestamptz[], $5::timestamptz[]) \
                  AS n (tenant, ns, key, old_expiry, new_expiry) \
-               CROSS JOIN LATERAL (SELECT ctid AS place, expires_at",
-            row_named!(kv, "n"),
-            ") k WHERE k.expires_at = n.old_expiry) \
+               CROSS JOIN LATERAL (SELECT ctid AS place, expires_at \
+               FROM queen.kv WHERE tenant = n.tenant AND ns = n.ns AND key = n.key \
+                 AND row_id > coalesce((SELECT * FROM queen.last_deletion(n.tenant, 'kv', n.ns, n.key)), -1) ORDER BY row_id DESC LIMIT 1) k \
+               WHERE k.expires_at = n.old_expiry) \
              UPDATE queen.kv k SET expires_at = u.new_expiry, expiry_set_at = NULL, updated_at = least(updated_at, now()) \
              FROM unchanged u WHERE k.ctid = u.place",
-        ))
+        )
         .bind(keys.iter().map(|row| row.tenant).collect::<Vec<_>>())
         .bind(keys.iter().map(|row| row.ns.as_str()).collect::<Vec<_>>())
         .bind(keys.iter().map(|row| row.key.as_str()).collect::<Vec<_>>())

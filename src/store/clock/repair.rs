@@ -10,7 +10,6 @@ use super::pages::{IN_PAGES, Pages};
 use super::{REPAIRING, Repair, UNOBSERVED, is_future};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::tenant_states::tenant_works;
 
 /// How to repair one table. The SQL may use the row `t`, and `r.stepped_to`, `r.is_trusted` and `r.shift` of [`Repair`].
 /// Without `r.is_trusted`, an entry may move only the waits that had ended by `r.old_time`, the time before the step.
@@ -94,7 +93,7 @@ pub const STORED_TIMES: &[StoredTime] = &[
         table: "staged_timers",
         reported_as: Some("delayed messages from SQL"),
         written_at: "CASE WHEN NOT is_absolute THEN staged_at END",
-        condition: concat!("r.is_trusted AND", tenant_works!()),
+        condition: "r.is_trusted AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))",
         assignments: "staged_at = staged_at - r.shift, deliver_at = deliver_at - r.shift",
     },
     StoredTime::internal(
@@ -111,10 +110,10 @@ pub const STORED_TIMES: &[StoredTime] = &[
     StoredTime::internal("broker_words", "said_at", "said_at = now()"),
     // A broker holds a job for 15 seconds, and pauses the deletion of hashes for 10 minutes.
     StoredTime::internal("letter_jobs", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")
-        .only_if(tenant_works!())
+        .only_if("tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))")
         .reported("dead-letter jobs"),
     StoredTime::internal("move_tasks", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")
-        .only_if(tenant_works!()),
+        .only_if("tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))"),
     StoredTime::internal(
         "loop_leases",
         "held_until - interval '10 minutes'",
@@ -122,7 +121,7 @@ pub const STORED_TIMES: &[StoredTime] = &[
     ),
     StoredTime::internal("group_replays", "check_at", "check_at = now(), noted_at = least(noted_at, now())"),
     StoredTime::internal("label_subscriptions", "seen_at", "seen_at = now()")
-        .only_if(concat!("r.is_trusted AND", tenant_works!())),
+        .only_if("r.is_trusted AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))"),
     StoredTime::internal("log_age_lists", "oldest_at", "oldest_at = now()"),
     StoredTime::internal("retention_rechecks", "queued_at", "queued_at = now()"),
     StoredTime::internal("retention_queues", "check_at", "check_at = now()"),

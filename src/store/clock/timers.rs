@@ -8,7 +8,6 @@ use super::pages::{IN_PAGES, Pages};
 use super::{REPAIRING, is_future};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::tenant_states::tenant_works;
 
 /// When a timer's due time was computed from the clock.
 pub(super) const WRITTEN_AT: &str = "coalesce(fired_at, CASE WHEN NOT is_absolute THEN updated_at END)";
@@ -32,9 +31,8 @@ impl Store {
         let sql = format!(
             "SELECT ctid::text AS place, xmin::text AS version, message_id, deliver_at, updated_at, \
                fired_at IS NOT NULL AS has_fired, is_absolute, repeat, now() \
-             FROM queen.timers t WHERE {IN_PAGES} AND {} AND {}",
-            is_future(WRITTEN_AT),
-            tenant_works!()
+             FROM queen.timers t WHERE {IN_PAGES} AND {} AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants()))",
+            is_future(WRITTEN_AT)
         );
         let query = sqlx::query_as(AssertSqlSafe(sql)).bind(pages.start()).bind(pages.end());
         query.fetch_all(&self.pool).timed(REPAIRING).await

@@ -27,20 +27,6 @@ pub(in crate::store) fn or_sealed(pattern: &str) -> String {
     format!(r#"^\[encrypted\] \{{"encrypted":|{pattern}"#)
 }
 
-/// SQL for at least the first `$chars` characters of a reason. With `$pattern`, an encrypted reason is read whole unless
-/// the pattern is NULL, because only the broker can search it.
-macro_rules! reason_start {
-    ($reason:literal, $chars:literal $(, $pattern:literal)?) => {
-        concat!(
-            "CASE WHEN NOT starts_with(", $reason, r#", '[encrypted] {"encrypted":') THEN left("#, $reason, ", ", $chars, ")",
-            $(" WHEN ", $pattern, "::text IS NOT NULL THEN ", $reason,)?
-            " ELSE split_part(", $reason, ", chr(10), 1) END"
-        )
-    };
-}
-
-pub(in crate::store) use reason_start;
-
 /// Decrypts a stored reason in place, if it is encrypted.
 pub fn open(key: &dyn ReasonKey, tenant: TenantId, reason: &mut String) {
     if let Some(envelopes) = envelopes(reason) {

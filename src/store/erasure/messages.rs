@@ -4,38 +4,22 @@ use uuid::Uuid;
 
 use super::{Counts, DURING, Extent};
 use crate::ids::{Offset, PartitionId, QueueName, TransactionHash};
-use crate::store::catalog::columns::consumed;
-use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::messages::SegmentSummary;
 use crate::store::messages::segments::{SegmentKey, Span, read_frames};
 use crate::store::statement::sql_file;
-use crate::store::{Store, Transaction, newest};
+use crate::store::{Store, Transaction};
 
 /// Selects the groups that have received one of the messages `$2` of partition `$1`. A cursor that is past a message may
 /// also have started there.
-const RECEIVERS: &str = concat!(
-    "SELECT DISTINCT g.name FROM queen.log_partitions p, unnest($2::bigint[]) AS m (at), \
-       LATERAL (SELECT *, ",
-    consumed!(),
-    " AS consumed FROM queen.log_consumers c WHERE partition_id = p.id OFFSET 0) c, \
+const RECEIVERS: &str = "SELECT DISTINCT g.name FROM queen.log_partitions p, unnest($2::bigint[]) AS m (at), \
+       LATERAL (SELECT *, queen.consumed(c) FROM queen.log_consumers c WHERE partition_id = p.id OFFSET 0) c, \
        LATERAL (SELECT * FROM queen.consumer_groups WHERE id = c.group_id OFFSET 0) g \
      WHERE p.id = $1 AND queen.hidden_offsets(p.id, g.id, m.at, m.at) = '{}' \
        AND CASE WHEN m.at > c.committed THEN m.at <= greatest(c.batch_end, c.attempt_end, c.handed_out, c.released_end) \
            OR m.at <= ANY (c.expired_ends) \
-         ELSE m.at > c.committed - c.consumed OR c.consumed > 0 AND m.at > ",
-    start_of!(),
-    " END"
-);
-
-/// An SQL condition for the unfinished removal `$1`, and for the earlier requests that it repeats.
-macro_rules! is_attempt {
-    () => {
-        " id = ANY (ARRAY (SELECT o.id FROM queen.erasures e, \
-           LATERAL (SELECT * FROM queen.erasures WHERE phase = 'message' AND erased_at <= e.erased_at OFFSET 0) o \
-         WHERE e.id = $1 AND (o.tenant, o.queue, o.partition, o.txn) = (e.tenant, e.queue, e.partition, e.txn))) "
-    };
-}
+         ELSE m.at > c.committed - c.consumed \
+           OR c.consumed > 0 AND m.at > (SELECT * FROM queen.start_of(g, p.id, p.log_start, p.last_offset, p.last_write_at)) END";
 
 /// The result of deleting one batch of a message's timers, dead letters or pushes from SQL.
 #[derive(Debug, sqlx::FromRow)]
@@ -82,11 +66,9 @@ impl Store {
 
     /// Ends a removal, and the earlier attempts that it has repeated. Those would otherwise remove a later push of the id.
     pub async fn end_removal(&self, id: Uuid) -> StoreResult<()> {
-        let sql = concat!(
-            "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL, \
-               history_from = greatest(history_from, clock_timestamp()) WHERE",
-            is_attempt!()
-        );
+        let sql = "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL, \
+               history_from = greatest(history_from, clock_timestamp()) \
+                 WHERE id = ANY (ARRAY (SELECT * FROM queen.removal_attempts($1)))";
         sqlx::query(sql).bind(id).execute(&self.pool).timed(DURING).await.map(drop)
     }
 
@@ -150,12 +132,10 @@ impl Store {
     /// Records where the log ends, for each attempt that has not yet done so. Returns the offset from which messages are
     /// newer than the removal, which is 0 if it has ended or the partition has been re-created.
     pub async fn bound_removal(&self, id: Uuid, partition: PartitionId, end: Offset) -> StoreResult<Offset> {
-        let sql = concat!(
-            "WITH bounded AS (UPDATE queen.erasures \
-               SET partition_id = coalesce(partition_id, $2), log_end = coalesce(log_end, $3) WHERE",
-            is_attempt!(),
-            "RETURNING id, partition_id, log_end) SELECT log_end FROM bounded WHERE id = $1 AND partition_id = $2"
-        );
+        let sql = "WITH bounded AS (UPDATE queen.erasures \
+               SET partition_id = coalesce(partition_id, $2), log_end = coalesce(log_end, $3) \
+                 WHERE id = ANY (ARRAY (SELECT * FROM queen.removal_attempts($1))) \
+               RETURNING id, partition_id, log_end) SELECT log_end FROM bounded WHERE id = $1 AND partition_id = $2";
         let query = sqlx::query_scalar(sql).bind(id).bind(partition.0).bind(end.0);
         let bound: Option<i64> = query.fetch_optional(&self.pool).timed(DURING).await?;
         Ok(Offset(bound.unwrap_or(0)))
@@ -165,11 +145,7 @@ impl Store {
     pub async fn begin_rewrite(&self, segment: SegmentKey) -> StoreResult<Option<(Rewrite, Vec<u8>)>> {
         let mut tx = self.pool.begin().timed(DURING).await?;
         // `FOR UPDATE` also keeps groups from creating a cursor.
-        let lock = concat!(
-            "SELECT queen.check_queue(queue_id) FROM queen.log_partitions WHERE",
-            newest!("id", "$1"),
-            "FOR UPDATE"
-        );
+        let lock = "SELECT queen.check_queue(queue_id) FROM queen.log_partitions WHERE id BETWEEN $1 AND $1 ORDER BY id DESC LIMIT 1 FOR UPDATE";
         let (partition, base) = segment;
         sqlx::query(lock).bind(partition.0).execute(&mut *tx).timed(DURING).await?;
         let stored = read_frames(&mut *tx, &[segment]).await?.remove(&segment);

@@ -12,7 +12,6 @@ use crate::ids::{PartitionId, QueueName};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::statement::sql_file;
-use crate::store::tenant_states::tenant_works;
 
 const DURING: &str = "erasing";
 /// A preview reads at most this many rows of each table.
@@ -123,13 +122,11 @@ impl Store {
     /// Takes over the unfinished erasure that has gone longest without a step. The five seconds exceed the time for
     /// which a removal waits for other brokers.
     pub async fn adopt_erasure(&self) -> StoreResult<Option<Adopted>> {
-        let sql = concat!(
-            "UPDATE queen.erasures SET stepped_at = clock_timestamp() WHERE id = ( \
+        let sql = "UPDATE queen.erasures SET stepped_at = clock_timestamp() WHERE id = ( \
                SELECT id FROM queen.erasures WHERE phase IN ('sources', 'log', 'message') \
-                 AND queen.precedes(stepped_at, now() - interval '5 seconds') AND",
-            tenant_works!(),
-            "ORDER BY stepped_at LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id, tenant, queue, partition, txn"
-        );
+                 AND queen.precedes(stepped_at, now() - interval '5 seconds') \
+                   AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) \
+                 ORDER BY stepped_at LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id, tenant, queue, partition, txn";
         sqlx::query_as(sql).fetch_optional(&self.claims).timed(DURING).await
     }
 

@@ -20,12 +20,6 @@ CREATE OR REPLACE FUNCTION queen.deletion_mark(row_id bigint) RETURNS bigint LAN
 $$;
 GRANT EXECUTE ON FUNCTION queen.deletion_mark TO PUBLIC;
 
-CREATE OR REPLACE FUNCTION queen.key_by_name(tenant uuid, ns text, key text) RETURNS SETOF queen.kv LANGUAGE sql STABLE AS $$
-    SELECT * FROM queen.kv WHERE (tenant, ns, key) = ($1, $2, $3)
-        AND row_id > coalesce((SELECT * FROM queen.last_deletion($1, 'kv', $2, $3)), -1) ORDER BY row_id DESC LIMIT 1
-$$;
-GRANT EXECUTE ON FUNCTION queen.key_by_name TO PUBLIC;
-
 CREATE OR REPLACE FUNCTION queen.timer_by_name(tenant uuid, queue text, key text) RETURNS SETOF queen.timers LANGUAGE sql STABLE AS $$
     SELECT * FROM queen.timers WHERE (tenant, queue, key) = ($1, $2, $3)
         AND row_id > coalesce((SELECT * FROM queen.last_deletion($1, 'timers', $2, $3)), -1) ORDER BY row_id DESC LIMIT 1

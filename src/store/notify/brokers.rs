@@ -48,8 +48,7 @@ impl Store {
                INSERT INTO queen.brokers (id, name, last_seen, version, schema_version) \
                VALUES ($1, $2, clock_timestamp(), $3, $4) \
                ON CONFLICT (id) DO UPDATE SET last_seen = excluded.last_seen), \
-             gone AS ( \
-               DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \
+             gone AS (DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \
              said AS ( \
                DELETE FROM queen.broker_words WHERE said_at < statement_timestamp() - interval '10 seconds' \
                  AND said_at >= coalesce((SELECT last_seen - interval '1 minute' FROM queen.brokers WHERE id = $1), '-infinity')) \

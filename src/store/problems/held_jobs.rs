@@ -3,25 +3,20 @@
 use uuid::Uuid;
 
 use super::Problem;
+use crate::store::Store;
 use crate::store::cursors::acks::held_jobs::QUICK_RETRIES;
 use crate::store::cursors::acks::last_errors::LastError;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::statistics::group_stats::slowest_partitions;
-use crate::store::{Store, newest};
 
 /// The census lists partitions with a held job first, so its sample includes one if there is any.
-const FIRST_HELD: &str = concat!(
-    "SELECT u.ord, h.* FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, name, ord), \
+const FIRST_HELD: &str = "SELECT u.ord, h.* FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, name, ord), \
        LATERAL (SELECT id FROM queen.queues WHERE tenant = u.tenant AND name = u.queue OFFSET 0) q, \
        LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = q.id AND name = u.name OFFSET 0) g, \
        LATERAL (SELECT p.name AS partition, c.*, count(*) OVER () AS partitions, \
-           count(*) FILTER (WHERE c.has_crashed) OVER () AS paused_partitions FROM ",
-    slowest_partitions!("g.id"),
-    " p, LATERAL (SELECT queen.held_job(c) AS log_offset, batch_retry_count AS failures, queen.has_crash_pause(c) AS has_crashed, \
-           last_error FROM queen.log_consumers c WHERE partition_id = p.id AND",
-    newest!("group_id", "g.id"),
-    ") c WHERE c.log_offset >= p.log_start AND (c.has_crashed OR c.failures > $4) ORDER BY p.id LIMIT 1) h"
-);
+           count(*) FILTER (WHERE c.has_crashed) OVER () AS paused_partitions FROM queen.slowest_partitions(g.id) p, \
+           LATERAL (SELECT queen.held_job(c) AS log_offset, batch_retry_count AS failures, queen.has_crash_pause(c) AS has_crashed, \
+             last_error FROM queen.cursor_by_key(p.id, g.id) c) c \
+         WHERE c.log_offset >= p.log_start AND (c.has_crashed OR c.failures > $4) ORDER BY p.id LIMIT 1) h";
 
 /// One of a group's held jobs.
 #[derive(Clone, Debug, sqlx::FromRow)]

@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::ids::{QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// Something that needs an operator's attention. Its texts are stored and logged, so they must not quote a message.
 #[derive(Clone, Debug, Default, sqlx::FromRow)]
@@ -65,24 +66,6 @@ pub enum ProblemFilter<'a> {
     Queue(TenantId, &'a str),
 }
 
-/// Writes only the rows that have changed. It locks them by id, and the deletion runs last and skips locked rows, so two
-/// brokers cannot deadlock.
-const SAVE: &str = "WITH found AS MATERIALIZED ( \
-       SELECT DISTINCT ON (id) * FROM jsonb_populate_recordset(NULL::queen.problems, $2)), \
-     ended AS (DELETE FROM queen.problems WHERE id = ANY (ARRAY ( \
-       SELECT id FROM queen.problems WHERE (source IN (SELECT unnest($1::text[]))) IS TRUE \
-         AND id NOT IN (SELECT id FROM found) FOR UPDATE SKIP LOCKED))) \
-     INSERT INTO queen.problems AS p \
-       (id, source, kind, is_critical, tenant, queue, group_name, since, title, found, remedy, command, amount, unit) \
-     SELECT id, source, kind, is_critical, tenant, queue, group_name, least(since, now()), title, found, remedy, command, amount, unit \
-     FROM found f WHERE (SELECT o.since <= least(f.since, now()) + interval '2 seconds' \
-         AND (o.source, o.is_critical, o.title, o.found, o.remedy, o.command, o.amount) \
-           = (f.source, f.is_critical, f.title, f.found, f.remedy, f.command, f.amount) \
-       FROM queen.problems o WHERE o.id = f.id) IS NOT TRUE ORDER BY id \
-     ON CONFLICT (id) DO UPDATE SET since = least(p.since, excluded.since), \
-       (source, is_critical, group_name, title, found, remedy, command, amount, unit) = (excluded.source, excluded.is_critical, \
-         excluded.group_name, excluded.title, excluded.found, excluded.remedy, excluded.command, excluded.amount, excluded.unit)";
-
 const PURGE: &str = "DELETE FROM queen.problems WHERE id = ANY (ARRAY (SELECT id FROM queen.problems p \
      WHERE source LIKE 'broker %' AND source NOT IN (SELECT 'broker ' || id FROM queen.brokers WHERE last_seen > now() - interval '1 minute') \
        OR queue IS NOT NULL AND (SELECT NOT q.fenced AND (p.source NOT LIKE 'backlog %' OR p.source = 'backlog ' || q.id \
@@ -103,7 +86,7 @@ impl Store {
     pub async fn save_problems(&self, replaced: &[Source], problems: &[(Source, Problem)]) -> StoreResult<()> {
         let rows: Value = problems.iter().map(|(source, problem)| row_of(*source, problem)).collect();
         let replaced: Vec<String> = replaced.iter().map(Source::name).collect();
-        sqlx::query(SAVE).bind(replaced).bind(rows).execute(&self.claims).timed("problems").await.map(drop)
+        sqlx::query(sql_file!("save")).bind(replaced).bind(rows).execute(&self.claims).timed("problems").await.map(drop)
     }
 
     /// Deletes the problems that no check will visit again, because their queue, backlog or broker is gone.

@@ -13,18 +13,9 @@ const ROWS_MAX: i64 = 1000;
 /// background.
 const QUEUES_MAX: i64 = 50;
 
-macro_rules! delete_some {
-    ($($table:literal),+) => {
-        &[$(concat!(
-            "DELETE FROM queen.", $table, " WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.", $table, " WHERE tenant = $1 LIMIT $2))"
-        )),+]
-    };
-}
-
-/// Statements that delete a tenant's rows. They must run after its queues are deleted, because deleting a queue adds a
-/// row to `deleted_queues`. The audit trail is kept. Spool positions are kept too, because they stop a spooled message
-/// from being stored twice.
-const TABLES: &[&str] = delete_some!(
+/// The tables with a tenant's rows. They come after its queues, because deleting a queue adds a row to `deleted_queues`. The
+/// audit trail is kept. Spool positions are kept too, because they stop a spooled message from being stored twice.
+const TABLES: &[&str] = &[
     "timers",
     "kv",
     "dead_letters",
@@ -39,8 +30,8 @@ const TABLES: &[&str] = delete_some!(
     "traces",
     "former_partitions",
     "erasures",
-    "deleted_queues"
-);
+    "deleted_queues",
+];
 
 const DELETE_QUERIES: &str = "WITH deleted AS (DELETE FROM queen.stream_queries \
        WHERE id = ANY (ARRAY (SELECT id FROM queen.stream_queries WHERE tenant = $1 LIMIT $2)) RETURNING state_id) \
@@ -83,8 +74,15 @@ async fn delete_rows(tx: &mut Connection, tenant: TenantId) -> StoreResult<bool>
     if !queues.is_empty() {
         return Ok(true);
     }
-    for sql in std::iter::once(&DELETE_QUERIES).chain(TABLES) {
-        if sqlx::query(*sql).bind(tenant.0).bind(ROWS_MAX).execute(&mut *tx).timed(DURING).await?.rows_affected() > 0 {
+    let deletion = |table: &&str| {
+        format!(
+            "DELETE FROM queen.{table} WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.{table} WHERE tenant = $1 LIMIT $2))"
+        )
+    };
+    let statements: Vec<String> = [DELETE_QUERIES.to_owned()].into_iter().chain(TABLES.iter().map(deletion)).collect();
+    for sql in statements {
+        let delete = sqlx::query(sqlx::AssertSqlSafe(sql)).bind(tenant.0).bind(ROWS_MAX);
+        if delete.execute(&mut *tx).timed(DURING).await?.rows_affected() > 0 {
             return Ok(true);
         }
     }

@@ -22,23 +22,15 @@ pub struct StagedScope<'a> {
 /// A partition, and the time up to which its staged messages count.
 pub type StagedCutoff = (PartitionKey, Option<DateTime<Utc>>);
 
-macro_rules! last_id {
-    () => {
-        "(SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id DESC LIMIT 1)"
-    };
-}
-
 impl Store {
     /// Returns the highest id among all staged messages, or `None` if the scope has none with an id up to `id_max`.
     pub async fn last_staged_id(&self, scope: StagedScope<'_>, id_max: i64) -> StoreResult<Option<i64>> {
-        sqlx::query_scalar(concat!(
-            "SELECT ",
-            last_id!(),
-            " WHERE CASE WHEN $2::text IS NULL \
+        sqlx::query_scalar(
+            "SELECT (SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id DESC LIMIT 1) WHERE CASE WHEN $2::text IS NULL \
                THEN (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND id + 0 <= $4 LIMIT 1) \
                ELSE (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND queue = $2 \
-                 AND ($3::text IS NULL OR partition = $3) AND id + 0 <= $4 LIMIT 1) END"
-        ))
+                 AND ($3::text IS NULL OR partition = $3) AND id + 0 <= $4 LIMIT 1) END",
+        )
         .bind(scope.tenant.0)
         .bind(scope.queue)
         .bind(scope.partition)
@@ -51,13 +43,12 @@ impl Store {
     /// Like [`Store::last_staged_id`] for many queues, each with its own `id_max`.
     pub async fn last_staged_ids(&self, id_max: &[(QueueId, i64)]) -> StoreResult<Vec<(QueueId, i64)>> {
         let (queues, ids): (Vec<i32>, Vec<i64>) = id_max.iter().map(|(queue, id)| (queue.0, *id)).unzip();
-        let rows: Vec<(i32, i64)> = sqlx::query_as(concat!(
-            "SELECT u.queue_id, ",
-            last_id!(),
-            " FROM unnest($1::int[], $2::bigint[]) AS u (queue_id, id_max), \
+        let rows: Vec<(i32, i64)> = sqlx::query_as(
+            "SELECT u.queue_id, (SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id DESC LIMIT 1) \
+               FROM unnest($1::int[], $2::bigint[]) AS u (queue_id, id_max), \
                LATERAL (SELECT tenant, name FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
-               LATERAL (SELECT FROM queen.staged_messages WHERE tenant = q.tenant AND queue = q.name AND id + 0 <= u.id_max LIMIT 1) s"
-        ))
+               LATERAL (SELECT FROM queen.staged_messages WHERE tenant = q.tenant AND queue = q.name AND id + 0 <= u.id_max LIMIT 1) s",
+        )
         .bind(queues)
         .bind(ids)
         .fetch_all(&self.pool)

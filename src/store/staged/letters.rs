@@ -9,6 +9,7 @@ use crate::store::Store;
 use crate::store::cursors::acks::letters::{FiledLetter, bind_letters};
 use crate::store::dead_letters::LetterSource;
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// The size of a page of staged dead letters.
 pub const LETTERS_MAX: usize = 100;
@@ -73,20 +74,7 @@ impl Store {
         &self,
         staged: &[(Uuid, FiledLetter)],
     ) -> StoreResult<Vec<(QueueId, Option<GroupId>)>> {
-        let query = sqlx::query(
-            "WITH gone AS (DELETE FROM queen.staged_letters s USING unnest($18::uuid[], $1::uuid[]) AS u (id, letter_id) \
-               WHERE s.id = ANY (ARRAY[u.id]) RETURNING u.letter_id) \
-             INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
-               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers, \
-               failed_at) \
-             SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::bigint[], $5::bigint[], $6::text[], $7::text[], \
-               $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[], \
-               $16::text[], ARRAY (SELECT least(unnest($17::timestamptz[]), now()))) AS l (id, tenant, queue_id) \
-             WHERE l.id = ANY (ARRAY (SELECT letter_id FROM gone)) \
-               AND EXISTS (SELECT FROM queen.queues WHERE id = l.queue_id FOR KEY SHARE) \
-             RETURNING queue_id, (SELECT g.id FROM queen.consumer_groups g \
-               WHERE g.queue_id = dead_letters.queue_id AND g.name = dead_letters.group_name LIMIT 1)",
-        );
+        let query = sqlx::query(sql_file!("file_letters"));
         let letters: Vec<&FiledLetter> = staged.iter().map(|(_, letter)| letter).collect();
         let filed = bind_letters(query, &letters)
             .bind(staged.iter().map(|(id, _)| acked_at(*id)).collect::<Vec<_>>())

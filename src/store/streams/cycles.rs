@@ -10,8 +10,8 @@ use super::{StateId, stored_key};
 use crate::ids::{PartitionId, TenantId};
 use crate::store::error::{StoreResult, Timed, corrupt};
 use crate::store::messages::segments::AppendTx;
-use crate::store::names::{NameLock, record_deletions, row_named};
-use crate::store::newest;
+use crate::store::names::NameLock;
+use crate::store::statement::sql_file;
 
 /// Identifies a shard: the state that one stream query keeps for one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,65 +106,9 @@ pub struct ShardWrite<'a> {
     pub deleted: Vec<&'a str>,
 }
 
-const READ_SHARDS: &str = concat!(
-    "SELECT s.state_id, s.consumer_group, q.name AS queue, coalesce(q.encryption_enabled, false) AS encrypts, \
-       coalesce(t.keys, 0) AS keys, coalesce(t.bytes, 0) AS bytes, t.updated_at, t.generation, \
-       CASE WHEN u.first_key <= u.last_key AND (t.generation IS NULL OR $7 AND t.changes > t.keys + 200) \
-         THEN nextval('queen.row_ids') ELSE coalesce(t.generation, 0) END AS next_generation, \
-       ARRAY(SELECT coalesce((SELECT bytes FROM queen.stream_state \
-           WHERE partition_id = u.partition_id AND state_id = s.state_id AND generation = t.generation AND key = named.key), 0) \
-         FROM unnest(($6::text[])[u.first_key:u.last_key]) AS named (key)) AS sizes \
-     FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::int[], $5::int[]) WITH ORDINALITY \
-       AS u (tenant, query_id, partition_id, first_key, last_key, ord) \
-     LEFT JOIN LATERAL (SELECT tenant, state_id, consumer_group FROM queen.stream_queries WHERE id = u.query_id OFFSET 0) s \
-       ON s.tenant = u.tenant \
-     LEFT JOIN LATERAL (SELECT tenant, name, encryption_enabled FROM queen.queues \
-       WHERE id = (SELECT queue_id FROM queen.log_partitions WHERE",
-    newest!("id", "u.partition_id"),
-    ") OFFSET 0) q ON q.tenant = u.tenant \
-     LEFT JOIN LATERAL (SELECT t.* FROM (SELECT u.partition_id, s.state_id) n, LATERAL (SELECT *",
-    row_named!(stream_shards, "n"),
-    ") t) t ON true ORDER BY u.ord"
-);
-
 const MOVE_KEYS: &str = "UPDATE queen.stream_state k SET generation = u.next \
      FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[]) AS u (partition_id, state_id, generation, next) \
      WHERE k.partition_id = ANY (ARRAY[u.partition_id]) AND k.state_id = u.state_id AND k.generation = u.generation";
-
-/// Stores and deletes stream state keys, and updates their totals in `queen.stream_shards`.
-///
-/// The arrays `$1` to `$8` have one element per shard (one query's state for one partition). Each key names its shard
-/// by an array index. Background cleanup takes no advisory lock, so it can delete a shard's totals concurrently. This
-/// statement then inserts them again.
-const WRITE_SHARDS: &str = concat!(
-    "WITH deleted AS ( \
-       DELETE FROM queen.stream_state k USING (SELECT ($1::bigint[])[shard] AS partition_id, ($2::bigint[])[shard] AS state_id, \
-         ($3::bigint[])[shard] AS generation, key FROM unnest($9::int[], $10::text[]) AS u (shard, key) OFFSET 0) u \
-       WHERE k.partition_id = ANY (ARRAY[u.partition_id]) AND k.state_id = u.state_id AND k.generation = u.generation AND k.key = u.key), \
-     stored AS ( \
-       INSERT INTO queen.stream_state (partition_id, state_id, generation, key, value, is_encrypted, bytes, window_end, updated_at) \
-       SELECT $1[shard], $2[shard], $3[shard], key, value, is_encrypted, bytes, window_end, statement_timestamp() \
-       FROM unnest($11::int[], $12::text[], $13::text[], $14::boolean[], $15::int[], $16::float8[]) \
-         AS u (shard, key, value, is_encrypted, bytes, window_end) \
-       ON CONFLICT (partition_id, state_id, generation, key) DO UPDATE SET value = excluded.value, is_encrypted = excluded.is_encrypted, \
-         bytes = excluded.bytes, window_end = excluded.window_end, updated_at = excluded.updated_at), \
-     given AS MATERIALIZED (SELECT n.*, t.place \
-       FROM unnest($1, $2, $3, $4::uuid[], $5::bigint[], $6::bigint[], $7::timestamptz[], $8::bigint[]) WITH ORDINALITY \
-         AS n (partition_id, state_id, generation, wire_id, keys, bytes, updated_at, changes, nth) \
-       LEFT JOIN LATERAL (SELECT ctid AS place",
-    row_named!(stream_shards, "n"),
-    ") t ON true), \
-     gone AS (DELETE FROM queen.stream_shards t USING given g WHERE g.keys = 0 AND t.ctid = g.place \
-       RETURNING t.row_id, t.partition_id, t.state_id),",
-    record_deletions!(stream_shards, "$17"),
-    ", changed AS (UPDATE queen.stream_shards t SET keys = g.keys, bytes = g.bytes, generation = g.generation, \
-         updated_at = coalesce(g.updated_at, statement_timestamp()), \
-         changes = g.changes + CASE WHEN t.generation = g.generation THEN t.changes ELSE 0 END \
-       FROM given g WHERE g.keys <> 0 AND t.ctid = g.place RETURNING g.nth) \
-     INSERT INTO queen.stream_shards (partition_id, state_id, generation, wire_id, keys, bytes, updated_at) \
-     SELECT partition_id, state_id, generation, wire_id, keys, bytes, coalesce(updated_at, statement_timestamp()) \
-     FROM given WHERE keys <> 0 AND nth NOT IN (SELECT nth FROM changed)"
-);
 
 impl AppendTx {
     /// Reads the size of each shard (one stream query's state for one partition), and of the keys listed with it. The
@@ -176,7 +120,7 @@ impl AppendTx {
             keys.extend(named.iter().map(|key| stored_key(key)));
             lasts.push(keys.len() as i32);
         }
-        let rows: Vec<ShardRow> = sqlx::query_as(READ_SHARDS)
+        let rows: Vec<ShardRow> = sqlx::query_as(sql_file!("read_shards"))
             .bind(shards.iter().map(|(shard, _)| shard.tenant.0).collect::<Vec<_>>())
             .bind(shards.iter().map(|(shard, _)| shard.query).collect::<Vec<_>>())
             .bind(shards.iter().map(|(shard, _)| shard.partition.0).collect::<Vec<_>>())
@@ -201,7 +145,7 @@ impl AppendTx {
             deleted.extend(shard.deleted.iter().map(|key| (nth, stored_key(key))));
             stored.extend(shard.stored.iter().map(|(key, value)| (nth, stored_key(key), *value)));
         }
-        sqlx::query(WRITE_SHARDS)
+        sqlx::query(sql_file!("write_shards"))
             .bind(shards.iter().map(|shard| shard.partition.0).collect::<Vec<_>>())
             .bind(shards.iter().map(|shard| shard.state.0).collect::<Vec<_>>())
             .bind(shards.iter().map(|shard| shard.generation.next).collect::<Vec<_>>())

@@ -5,9 +5,9 @@ use uuid::Uuid;
 
 use super::{original_key, stored_key};
 use crate::ids::{PartitionId, TenantId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::names::row_named;
-use crate::store::{Store, newest};
+use crate::store::statement::sql_file;
 
 /// Selects keys from a stream query's state for one partition. A key must match every condition.
 #[derive(Clone, Debug, Default)]
@@ -42,32 +42,6 @@ pub struct ListedShard {
     pub updated_at: DateTime<Utc>,
 }
 
-/// Builds a query for stream state. It returns no row for an unknown partition, and a row of NULLs if no key matches.
-macro_rules! read_state {
-    ($rows:literal) => {
-        concat!(
-            "SELECT k.key, k.value, k.updated_at, CASE WHEN k.is_encrypted THEN q.name END \
-             FROM (SELECT queue_id FROM queen.log_partitions WHERE",
-            newest!("id", "$3"),
-            ") p CROSS JOIN LATERAL (SELECT tenant, name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
-             LEFT JOIN (SELECT tenant, $3 AS partition_id, state_id FROM queen.stream_queries WHERE id = $2 OFFSET 0) s ON s.tenant = $1 \
-             LEFT JOIN LATERAL (SELECT generation",
-            row_named!(stream_shards, "s"),
-            ") t ON true LEFT JOIN LATERAL (",
-            $rows,
-            ") k ON starts_with(k.key, $4) AND ($5::float8 IS NULL OR k.window_end <= $5) WHERE q.tenant = $1"
-        )
-    };
-}
-
-const READ_ALL: &str = read_state!(
-    "SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id AND generation = t.generation OFFSET 0"
-);
-const READ_KEYS: &str = read_state!(
-    "SELECT k.* FROM (SELECT DISTINCT unnest($6::text[]) AS key) u CROSS JOIN LATERAL ( \
-       SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id AND generation = t.generation AND key = u.key OFFSET 0) k"
-);
-
 impl Store {
     /// Reads a stream query's state for one partition, in key order. `None` if the tenant has no such partition.
     pub async fn read_state(
@@ -78,15 +52,13 @@ impl Store {
         filter: &StateFilter,
     ) -> StoreResult<Option<Vec<StateRow>>> {
         type Found = (Option<String>, Option<String>, Option<DateTime<Utc>>, Option<String>);
-        let mut read = sqlx::query_as::<_, Found>(if filter.keys.is_empty() { READ_ALL } else { READ_KEYS })
+        let read = sqlx::query_as::<_, Found>(sql_file!("read_state"))
             .bind(tenant.0)
             .bind(query)
             .bind(partition.0)
             .bind(stored_key(&filter.prefix).into_owned())
-            .bind(filter.ripe_at);
-        if !filter.keys.is_empty() {
-            read = read.bind(filter.keys.iter().map(|key| stored_key(key).into_owned()).collect::<Vec<_>>());
-        }
+            .bind(filter.ripe_at)
+            .bind(filter.keys.iter().map(|key| stored_key(key).into_owned()).collect::<Vec<_>>());
         let found = read.fetch_all(&self.pool).timed("reading stream state").await?;
         if found.is_empty() {
             return Ok(None);
@@ -110,16 +82,14 @@ impl Store {
         untouched_ms: Option<f64>,
         limit: i64,
     ) -> StoreResult<Vec<ListedShard>> {
-        sqlx::query_as(concat!(
+        sqlx::query_as(
             "SELECT t.wire_id, p.name AS partition, q.name AS queue, t.updated_at FROM queen.stream_shards t \
-             CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.log_partitions WHERE",
-            newest!("id", "t.partition_id"),
-            ") p CROSS JOIN LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
+             CROSS JOIN queen.partition_by_id(t.partition_id) p CROSS JOIN LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
              WHERE queen.index_key(t.state_id) = (SELECT CASE WHEN tenant = $1 THEN state_id END FROM queen.stream_queries WHERE id = $2) \
                AND queen.index_key(t.wire_id) > $3 \
                AND ($4::float8 IS NULL OR abs(date_part('epoch', statement_timestamp() - t.updated_at)) * 1000 >= $4) \
-             ORDER BY queen.index_key(t.wire_id) LIMIT $5"
-        ))
+             ORDER BY queen.index_key(t.wire_id) LIMIT $5",
+        )
         .bind(tenant.0)
         .bind(query)
         .bind(after)

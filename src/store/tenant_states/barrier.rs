@@ -6,6 +6,7 @@ use super::DURING;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// An open transaction that may write a tenant's rows.
 #[derive(Clone, Debug, PartialEq, Eq, sqlx::FromRow)]
@@ -52,55 +53,24 @@ pub struct CellFacts {
     pub has_only_asynchronous_standbys: bool,
 }
 
-// Uses `pg_locks` to find the open transactions that may write rows of tenant `$1`. There are three cases:
-//
-// - The transaction called a SQL function like `queen.push` for this tenant. These functions take an advisory lock that
-//   identifies the tenant.
-// - It wrote to a table that the SQL functions never write (`is_direct`). The tenant of such a write is unknown.
-// - It has no tenant's advisory lock, and has locked rows in a table of tenant data. Its tenant is unknown too.
-//
-// Writers take their table locks before they check whether the tenant's writes are paused, so none is missed.
-const OPEN_WRITERS: &str = "WITH locks AS MATERIALIZED ( \
-       SELECT virtualtransaction, pid, relation, mode, objid, locktype = 'advisory' AND classid = 1380404558 AND objsubid = 2 AS is_mark, \
-         relation = ANY ('{queen.dead_letters, queen.letter_jobs, queen.kv, queen.timers, queen.stream_queries, queen.stream_shards, \
-           queen.queue_subscriptions, queen.label_subscriptions, queen.tenant_limits, queen.kv_quota, \
-           queen.traces, queen.move_tasks}'::regclass[]::oid[]) AS is_direct \
-       FROM pg_locks WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())) \
-     SELECT transaction, pid, is_application FROM (SELECT virtualtransaction AS transaction, min(pid) AS pid, \
-         bool_or(is_mark AND objid = (hashtext($1::uuid::text) & 2147483647)::oid) AS is_application, bool_or(is_mark) AS is_marked, \
-         bool_or(mode = 'RowExclusiveLock' AND is_direct) AS writes_directly, \
-         bool_or(mode IN ('RowShareLock', 'RowExclusiveLock') AND (is_direct OR relation = ANY ('{queen.queues, queen.consumer_groups, \
-           queen.log_partitions, queen.log_consumers, queen.deliveries, queen.log_age_lists}'::regclass[]::oid[]))) AS locks_rows \
-       FROM locks GROUP BY virtualtransaction) t \
-     WHERE is_application OR writes_directly OR locks_rows AND NOT is_marked";
-
-macro_rules! has_staged_rows {
-    () => {
-        "EXISTS (SELECT FROM queen.staged_messages WHERE tenant = $1) OR EXISTS (SELECT FROM queen.staged_timers WHERE tenant = $1) \
-         OR EXISTS (SELECT FROM queen.staged_letters WHERE tenant = $1)"
-    };
-}
-
-const CELL_FACTS: &str = concat!(
-    "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1) OR EXISTS (SELECT FROM queen.kv WHERE tenant = $1) \
-         OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1) OR EXISTS (SELECT FROM queen.stream_queries WHERE tenant = $1) OR ",
-    has_staged_rows!(),
-    " AS has_data, EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND (ended_at IS NULL) IS TRUE) \
+const CELL_FACTS: &str = "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1) OR EXISTS (SELECT FROM queen.kv WHERE tenant = $1) \
+         OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1) OR EXISTS (SELECT FROM queen.stream_queries WHERE tenant = $1) \
+           OR (SELECT * FROM queen.has_staged_rows($1)) AS has_data, \
+       EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND (ended_at IS NULL) IS TRUE) \
          OR EXISTS (SELECT FROM queen.move_tasks WHERE tenant = $1 AND (due_at IS NOT NULL) IS TRUE) AS has_letter_job, \
      EXISTS (SELECT FROM queen.erasures WHERE phase IN ('sources', 'log', 'message') AND (tenant = $1) IS TRUE) AS has_erasure, \
-       current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication) AS has_only_asynchronous_standbys"
-);
+       current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication) AS has_only_asynchronous_standbys";
 
 impl Store {
     /// Lists the open transactions that may write the tenant's rows. A transaction is left out if it has only called
     /// functions like `queen.push` for other tenants.
     pub async fn open_writers(&self, tenant: TenantId) -> StoreResult<Vec<OpenWriter>> {
-        sqlx::query_as(OPEN_WRITERS).bind(tenant.0).fetch_all(&self.pool).timed(DURING).await
+        sqlx::query_as(sql_file!("open_writers")).bind(tenant.0).fetch_all(&self.pool).timed(DURING).await
     }
 
     /// Whether the tenant has pushes, timer changes or dead letters from SQL that no broker has processed yet.
     pub async fn has_staged_rows(&self, tenant: TenantId) -> StoreResult<bool> {
-        sqlx::query_scalar(concat!("SELECT ", has_staged_rows!()))
+        sqlx::query_scalar("SELECT * FROM queen.has_staged_rows($1)")
             .bind(tenant.0)
             .fetch_one(&self.pool)
             .timed(DURING)

@@ -9,81 +9,18 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use sqlx::postgres::PgRow;
 use sqlx::{FromRow, Row};
+use uuid::Uuid;
 
-use super::turns::{PLANNED_MAX, TimerPartition, Turns, in_turn, queue_hash};
-use super::{Due, TimerRow, columns, is_unchanged};
+use super::turns::{Backlog, TimerPartition, Turns};
+use super::{Due, TimerRow};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::old_versions::within;
-use crate::store::tenant_states::tenant_works;
+use crate::store::statement::sql_file;
 
 const DURING: &str = "finding due timers";
 /// The search for timers that a plan lacks starts this long before the plan, to find those that committed late.
 const MARGIN_SECONDS: f64 = 1.0;
-
-/// Builds a query for the timers of `$selection` in `$order`, until their payloads reach `$2` bytes. It omits timers
-/// that were cancelled or replaced from SQL. `has_staged` is true in an ordered queue with messages from `queen.push`.
-macro_rules! batch_of {
-    ($selection:expr, $order:literal) => {
-        concat!(
-            "WITH due AS MATERIALIZED (SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes",
-            $selection,
-            ") SELECT t.nth, (t.tenant, t.queue) IN (SELECT * FROM (SELECT DISTINCT tenant, queue FROM due) d WHERE CASE \
-               WHEN (SELECT NOT ordered FROM queen.queues WHERE tenant = d.tenant AND name = d.queue) THEN false \
-               ELSE EXISTS (SELECT FROM queen.staged_messages s WHERE s.tenant = d.tenant AND s.queue = d.queue OFFSET 0) END) AS has_staged, ",
-            columns!("t.payload"),
-            "FROM (SELECT *, sum(bytes) OVER (ORDER BY ",
-            $order,
-            ") - bytes AS before FROM due t WHERE",
-            is_unchanged!(),
-            ") t WHERE t.before < $2 ORDER BY ",
-            $order
-        )
-    };
-}
-
-/// `$4` lists the hashes of queues to skip.
-const OLDEST: &str = batch_of!(
-    concat!(
-        ", 0 AS nth FROM queen.timers WHERE fire_at <= statement_timestamp() AND",
-        within!("fire_at", "$3"),
-        "AND",
-        tenant_works!(),
-        "AND",
-        queue_hash!(),
-        "NOT IN (SELECT unnest($4::bigint[])) ORDER BY fire_at LIMIT $1"
-    ),
-    "t.fire_at, t.tenant, t.queue, t.key"
-);
-
-const PLAN: &str = in_turn!(
-    concat!(
-        "SELECT ctid AS place, message_id, tenant, queue, fire_at AS due_at FROM queen.timers t \
-         WHERE fire_at <= statement_timestamp() AND",
-        within!("fire_at", "$2"),
-        "AND",
-        tenant_works!(),
-        // The first subquery runs once, and usually saves a lookup for each timer.
-        "AND ((SELECT true FROM queen.staged_timers WHERE writer > '0'::xid8 ORDER BY writer DESC LIMIT 1) IS NULL OR",
-        is_unchanged!(),
-        ") ORDER BY fire_at"
-    ),
-    "$1"
-);
-
-const PLANNED: &str = batch_of!(
-    concat!(
-        " FROM unnest($3::text[], $4::uuid[]) WITH ORDINALITY AS u (place, id, nth) \
-         CROSS JOIN LATERAL (SELECT * FROM queen.timers WHERE ctid = u.place::tid AND message_id = u.id OFFSET 0) t \
-         WHERE fire_at <= statement_timestamp() AND",
-        tenant_works!(),
-        "AND",
-        is_unchanged!(),
-        "ORDER BY nth LIMIT $1"
-    ),
-    "t.nth"
-);
 
 /// The time of each partition's oldest staged message. A backlog that is too long to read counts as older than any timer.
 const OLDEST_STAGED: &str = "SELECT (SELECT CASE WHEN count(*) < 10000 THEN min(staged_at) ELSE 'epoch' END FROM ( \
@@ -112,7 +49,8 @@ impl Store {
         bytes_max: i64,
         lookback: Option<f64>,
     ) -> StoreResult<Vec<Due>> {
-        let query = sqlx::query(OLDEST).bind(rows_max).bind(bytes_max).bind(lookback).bind(queues);
+        let query = sqlx::query(sql_file!("due")).bind(rows_max).bind(bytes_max).bind(lookback).bind(queues);
+        let query = query.bind(None::<Vec<&str>>).bind(None::<Vec<Uuid>>);
         let due = self.decode_with_holds(&query.fetch_all(&self.claims).timed(DURING).await?).await?;
         Ok(due.into_iter().filter_map(|(timer, is_held)| (!is_held).then_some(timer)).collect())
     }
@@ -158,10 +96,10 @@ impl Store {
                 return Ok(due);
             }
         }
-        let search = sqlx::query_as(PLAN).bind(PLANNED_MAX).bind(lookback);
-        turns.renew(async { search.fetch_all(&self.pool).timed(DURING).await }).await?;
+        turns.renew(self, Backlog::Due(lookback)).await?;
         while let Some((places, ids)) = turns.candidates(rows_max) {
-            let query = sqlx::query(PLANNED).bind(rows_max).bind(bytes_max).bind(places).bind(ids);
+            let query = sqlx::query(sql_file!("due")).bind(rows_max).bind(bytes_max).bind(lookback);
+            let query = query.bind(None::<Vec<i64>>).bind(places).bind(ids);
             let rows = query.fetch_all(&self.claims).timed(DURING).await?;
             let timers = self.decode_with_holds(&rows).await?;
             let (mut due, mut first_waiting, mut after_last) = (Vec::new(), None, None);
@@ -186,15 +124,13 @@ impl Store {
     /// Finds the next timer among those with due times from `lookback` seconds ago until `ahead` from now. The lower
     /// bound skips dead index entries, which accumulate while a long transaction is open.
     pub async fn next_timer(&self, lookback: Option<f64>, ahead: Duration) -> StoreResult<NextTimer> {
-        sqlx::query_as(concat!(
+        sqlx::query_as(
             "SELECT (SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
-               WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
-            within!("fire_at", "$1"),
-            "AND",
-            tenant_works!(),
-            "ORDER BY fire_at LIMIT 1) AS ahead_ms, CASE WHEN $3 THEN true ELSE \
+               WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND fire_at >= queen.seconds_ago($1) \
+                 AND tenant <> ALL (ARRAY (SELECT * FROM queen.unavailable_tenants())) \
+               ORDER BY fire_at LIMIT 1) AS ahead_ms, CASE WHEN $3 THEN true ELSE \
                (SELECT true FROM queen.staged_timers WHERE writer > '0'::xid8 ORDER BY writer DESC LIMIT 1) IS NOT NULL END AS has_changes",
-        ))
+        )
         .bind(lookback)
         .bind(ahead.as_secs_f64())
         .bind(self.has_old_versions())

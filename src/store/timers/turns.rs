@@ -14,10 +14,12 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use crate::store::error::StoreResult;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// The maximum number of rows in a plan.
-pub(in crate::store) const PLANNED_MAX: i64 = 10_000;
+const PLANNED_MAX: i64 = 10_000;
 /// With a backlog in more queues than this, a plan may not show all of them.
 const BUSY_QUEUES_MAX: usize = 1000;
 /// The shortest interval between two searches of a backlog.
@@ -43,7 +45,7 @@ impl SearchPace {
 }
 
 #[derive(Debug, sqlx::FromRow)]
-pub(in crate::store) struct PlannedRow {
+struct PlannedRow {
     place: String,
     /// Shows whether `place` still holds the same timer.
     message_id: Uuid,
@@ -52,6 +54,13 @@ pub(in crate::store) struct PlannedRow {
 
 /// A tenant, a queue and a partition.
 pub(super) type TimerPartition = (Uuid, String, String);
+
+pub(in crate::store) enum Backlog<'a> {
+    /// The timers that have become due in this many seconds, or at any time.
+    Due(Option<f64>),
+    /// The urgent changes from SQL that are newer than a snapshot, as `queen.new_writers` takes it.
+    Staged((&'a [String], &'a str)),
+}
 
 /// The rows of a backlog that are handled next.
 #[derive(Debug, Default)]
@@ -67,14 +76,16 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Replaces the plan with the result of `search`, unless the last search was too recent.
-    pub(in crate::store) async fn renew(
-        &mut self,
-        search: impl Future<Output = StoreResult<Vec<PlannedRow>>>,
-    ) -> StoreResult<()> {
+    /// Replaces the plan, unless the last search was too recent.
+    pub(in crate::store) async fn renew(&mut self, store: &Store, backlog: Backlog<'_>) -> StoreResult<()> {
         if self.pace.is_due() {
+            let (lookback, (open, next)) = match backlog {
+                Backlog::Due(lookback) => (lookback, (None, None)),
+                Backlog::Staged((open, next)) => (None, (Some(open), Some(next))),
+            };
             let begun = Instant::now();
-            let planned = search.await;
+            let search = sqlx::query_as(sql_file!("plan_turns")).bind(PLANNED_MAX).bind(lookback).bind(open).bind(next);
+            let planned = search.fetch_all(&store.pool).timed("finding due timers").await;
             self.pace.searched(begun.elapsed());
             (self.planned, self.finished, self.planned_at) = (planned?, 0, Some(begun));
             self.held.clear();
@@ -123,30 +134,3 @@ impl Turns {
 fn candidates_max(batch: i64) -> usize {
     2 * usize::try_from(batch).unwrap_or(0).max(1)
 }
-
-/// SQL for a hash of a row's tenant and queue. A collision only makes a queue wait for the next plan.
-macro_rules! queue_hash {
-    () => {
-        " hashtextextended(queue, uuid_hash(tenant)) "
-    };
-}
-
-/// Builds the search for a plan of `$limit` rows. `$backlog` selects `place`, `message_id`, `tenant`, `queue` and
-/// `due_at`. Only its first two million rows are sorted, which keeps the statement within its timeout.
-macro_rules! in_turn {
-    ($backlog:expr, $limit:literal) => {
-        concat!(
-            "SELECT place::text, message_id,",
-            $crate::store::timers::turns::queue_hash!(),
-            "AS queue_hash FROM ( \
-               SELECT *, row_number() OVER (PARTITION BY tenant, queue ORDER BY due_at, message_id ROWS UNBOUNDED PRECEDING) AS turn \
-               FROM (",
-            $backlog,
-            " LIMIT 2000000) b) b WHERE turn <= ",
-            $limit,
-            " ORDER BY row_number() OVER (PARTITION BY tenant ORDER BY turn, due_at ROWS UNBOUNDED PRECEDING), due_at LIMIT ",
-            $limit
-        )
-    };
-}
-pub(in crate::store) use {in_turn, queue_hash};

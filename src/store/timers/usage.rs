@@ -1,6 +1,5 @@
 //! Counts a tenant's keys and pending timers for its quota, including the timer changes from SQL that are still staged.
 
-use super::pending::pending_timers;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
@@ -15,16 +14,9 @@ impl Store {
         let keys = "SELECT count(*), count(*) FILTER (WHERE lives), coalesce(sum(bytes) FILTER (WHERE lives), 0), max(ARRAY[ns, key]) \
              FROM (SELECT ns, key, octet_length(value) AS bytes, coalesce(expires_at > statement_timestamp(), true) AS lives \
                FROM queen.kv WHERE (tenant, ns, key) > ($1, $2, $3) AND tenant <= $1 ORDER BY tenant, ns, key LIMIT $4) k";
-        let timers = concat!(
-            "SELECT count(*), count(*), coalesce(sum(bytes), 0), max(ARRAY[queue, key]) \
-             FROM (SELECT queue, key, payload_bytes + coalesce(octet_length(headers), 0) AS bytes FROM",
-            pending_timers!(
-                "queen.timers",
-                "(tenant, queue, key) > ($1, $2, $3) AND tenant <= $1",
-                "ORDER BY tenant, queue, key LIMIT $4"
-            ),
-            "t ORDER BY queue, key LIMIT $4) t"
-        );
+        let timers = "SELECT count(*), count(*), coalesce(sum(bytes), 0), max(ARRAY[queue, key]) \
+             FROM (SELECT queue COLLATE \"C\", key COLLATE \"C\", payload_bytes + coalesce(octet_length(headers), 0) AS bytes \
+               FROM queen.pending_timers($1, $2, $3 || chr(1), rows_max => $4, spans_queues => true) ORDER BY 1, 2 LIMIT $4) t";
         let (kv_rows, kv_bytes) = self.count_in_steps(keys, tenant).await?;
         let (timer_rows, timer_bytes) = self.count_in_steps(timers, tenant).await?;
         Ok(Usage { kv_rows, kv_bytes, timer_rows, timer_bytes })

@@ -14,6 +14,7 @@ use super::statements::{NAMED_PARTITIONS, QUEUES, partition_bucket, partitions};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statement::sql_file;
 
 /// The maximum size of the JSON list of changed partitions, which must fit into one HTTP request.
 const NAMES_BYTES_MAX: i64 = 512 << 10;
@@ -55,7 +56,8 @@ impl Store {
         let mut found = None;
         if let Some(first) = first.filter(|first| ((next - MARK_AGE_MAX).max(0)..=next).contains(first)) {
             let query = sqlx::query_as(AssertSqlSafe(changed_partitions(also)));
-            let query = query.bind(tenant.0).bind(None::<&str>).bind(also.bitmap()).bind(also.names()).bind(first);
+            let query = query.bind(tenant.0).bind(None::<&str>).bind(also.bitmap()).bind(also.names());
+            let query = query.bind(first).bind(NAMES_BYTES_MAX).bind(SPARE_PAGES);
             let row: Option<(Json<PartitionNames>, i64)> = query.fetch_optional(&mut *tx).timed(READING).await?;
             found = row.map(|(names, others)| (names.0, others));
         }
@@ -77,30 +79,15 @@ impl Store {
     }
 }
 
-/// Builds a query for the partitions written by transaction `$5` or later, plus those that `also` selects. It returns
-/// their names and the number of other partitions, or no row if the search is too costly or finds too many.
+/// Builds the search for changed partitions, which also returns those that `also` selects.
 fn changed_partitions(also: Filter<'_>) -> String {
-    // `age(xmin) >= 0` excludes rows frozen billions of transactions ago, whose age has wrapped around to negative.
-    const IS_RECENT: &str = "age(xmin) <= (SELECT age($5::bigint::text::xid8::xid)) AND age(xmin) >= 0";
-    let selected = also.buckets.filter(|buckets| !buckets.is_empty()).map_or(String::new(), |_| {
-        let (partitions, bucket) = (partitions(also), partition_bucket());
-        format!("UNION SELECT q.name, p.name FROM {QUEUES}, {partitions} WHERE get_bit($3, {bucket}) = 1")
-    });
-    // One scan lists the changed partitions and counts the unchanged ones, which are grouped under a NULL name.
-    format!(
-        "WITH scanned AS MATERIALIZED (SELECT q.name AS queue, p.* FROM {QUEUES}, LATERAL (SELECT name, count(*) FROM ( \
-             SELECT CASE WHEN {IS_RECENT} THEN name END AS name FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) own \
-           GROUP BY name) p), \
-         changed AS MATERIALIZED (SELECT queue, name FROM scanned WHERE name IS NOT NULL \
-           UNION SELECT q.name, p.name FROM (SELECT partition_id FROM queen.log_consumers WHERE {IS_RECENT} OFFSET 0) c, \
-             LATERAL (SELECT queue_id, name FROM queen.log_partitions WHERE id = c.partition_id LIMIT 1) p, \
-             LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id AND (tenant = $1) IS TRUE OFFSET 0) q \
-           {selected} LIMIT {NAMES_BYTES_MAX} / 3) \
-         SELECT names, total - (SELECT count(*) FROM changed) FROM (SELECT total, CASE \
-             WHEN pg_relation_size('queen.log_consumers') / current_setting('block_size')::int <= total + {SPARE_PAGES} \
-             THEN (SELECT coalesce(json_object_agg(queue, names), '{{}}') \
-               FROM (SELECT queue, array_to_json(array_agg(name)) AS names FROM changed GROUP BY queue) queues) END AS names \
-           FROM (SELECT coalesce(sum(count), 0)::bigint AS total FROM scanned) counted OFFSET 0) listed \
-         WHERE octet_length(names::text) <= {NAMES_BYTES_MAX}"
-    )
+    let selected = match also.buckets.filter(|buckets| !buckets.is_empty()) {
+        Some(_) => format!(
+            "SELECT q.name, p.name FROM {QUEUES}, {} WHERE get_bit($3, {}) = 1",
+            partitions(also),
+            partition_bucket()
+        ),
+        None => "SELECT NULL::text, NULL::text WHERE false".to_owned(),
+    };
+    format!("WITH selected (queue, name) AS ({selected}), {}", sql_file!("changed_partitions"))
 }

@@ -8,31 +8,7 @@ use futures_util::TryStreamExt;
 use super::WRITING;
 use super::writer::{Destination, Writer};
 use crate::store::error::{StoreResult, Timed};
-
-/// Subqueries that describe a conflict: an imported key or stream query that already exists and differs. A lock's
-/// version is its fencing token, so two versions of a lock have different holders.
-const CONFLICTS: &str = "(SELECT format('the key %s in the namespace %s already exists with other content', \
-         to_json(n.key), to_json(n.ns)) \
-       FROM queen.kv n, LATERAL (SELECT * FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key OFFSET 0) o \
-       WHERE n.tenant = $1 AND coalesce(o.expires_at > now(), true) AND coalesce(n.expires_at > now(), true) \
-         AND (o.value <> n.value OR (o.expires_at IS NULL) <> (n.expires_at IS NULL) \
-           OR n.ns = 'queen-locks' AND o.version <> n.version) LIMIT 1), \
-     (SELECT format('the stream query %s already exists with state or with another configuration', to_json(o.name)) \
-       FROM queen.stream_queries n, LATERAL (SELECT * FROM queen.stream_queries WHERE tenant = $2 AND name = n.name OFFSET 0) o \
-       WHERE n.tenant = $1 AND (o.config_hash <> n.config_hash \
-         OR (SELECT 1 FROM queen.stream_shards WHERE queen.index_key(state_id) = o.state_id \
-           ORDER BY queen.index_key(wire_id) LIMIT 1) IS NOT NULL) LIMIT 1)";
-
-/// Rejects a single-queue import that has timers of several queues. Renaming the queue could make their keys collide.
-const MIXED_TIMERS: &str = "(SELECT 'the file is the export of one queue, but has timers of several' FROM queen.timers \
-     WHERE tenant = $1 AND $3 IS NOT NULL HAVING min(queue) <> max(queue))";
-
-/// Rejects an import with huge offsets, which could overflow the statements that sum offsets over all tenants.
-const TOO_LARGE: &str = "(SELECT 'the offsets in the file are too large' FROM (SELECT id FROM queen.queues WHERE tenant = $1 OFFSET 0) q, \
-       LATERAL (SELECT id, log_start, coalesce(initial_offset, 0) AS base FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
-       LATERAL (SELECT sum(greatest(committed - p.base, abs(coalesce(total_consumed, committed)))) AS total \
-         FROM queen.log_consumers WHERE partition_id = p.id) c \
-     HAVING sum(p.log_start - p.base + coalesce(c.total, 0)) > 1e15)";
+use crate::store::statement::sql_file;
 
 /// Pairs each imported timer with the tenant's timer of the same name, unless one is a copy of the other. A transaction
 /// id that is a UUID counts as generated. A timer that fires once needs the same due time or the same delay.
@@ -63,7 +39,7 @@ struct TimerPair {
 impl Writer {
     /// Returns an error message if the imported rows cannot be given to the tenant.
     pub(super) async fn conflict(&mut self, to: Destination<'_>, decrypt: Decrypt<'_>) -> StoreResult<Option<String>> {
-        let conflict = self.describe(format!("SELECT coalesce({CONFLICTS}, {MIXED_TIMERS}, {TOO_LARGE})"), to).await?;
+        let conflict = self.describe(sql_file!("conflicts").to_owned(), to).await?;
         if conflict.is_some() {
             return Ok(conflict);
         }

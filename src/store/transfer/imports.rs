@@ -6,9 +6,9 @@ use uuid::Uuid;
 use super::WRITING;
 use super::writer::Writer;
 use crate::ids::TenantId;
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::{begin_import, discard_import};
-use crate::store::{Store, optional_name};
 
 /// The progress of importing one export file, as stored in `queen.imports`.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -30,6 +30,7 @@ pub struct Import {
     pub is_complete: bool,
 }
 
+/// The columns of [`Import`].
 macro_rules! select_import {
     ($condition:literal) => {
         concat!(
@@ -39,49 +40,12 @@ macro_rules! select_import {
     };
 }
 
-/// An SQL condition that `$table` has no row for the tenant of the import `i`, or for its queue if it has one.
-macro_rules! has_none {
-    ($table:literal, $queue:literal) => {
-        concat!(
-            "(SELECT 1 FROM queen.",
-            $table,
-            " o WHERE o.tenant = i.tenant AND ",
-            optional_name!($queue, "i.queue"),
-            " LIMIT 1) IS NULL"
-        )
-    };
-}
-
-/// An SQL condition that the `queen.imports` row `i` is obsolete, so its file can be imported again. That is so if the
-/// import was discarded, or if one of the imported queues has since been deleted.
-///
-/// A file without queues can hold timers and staged messages, which create their queue later. Its import is obsolete
-/// once they and that queue are gone.
-macro_rules! is_outdated {
-    () => {
-        concat!(
-            "CASE WHEN i.queue_ids IS NULL \
-               THEN (SELECT s.state = 'importing' FROM queen.tenant_states s WHERE s.tenant = i.id) IS NOT TRUE \
-             WHEN i.queue_ids <> '{}' \
-               THEN (SELECT count(*) FROM queen.queues WHERE id = ANY (i.queue_ids)) < cardinality(i.queue_ids) \
-             ELSE NOT i.counts::jsonb ?| '{timer,staged}' OR ",
-            has_none!("queues", "o.name"),
-            " AND ",
-            has_none!("timers", "o.queue"),
-            " AND ",
-            has_none!("staged_timers", "o.queue"),
-            " AND ",
-            has_none!("staged_messages", "o.queue"),
-            " END"
-        )
-    };
-}
-
 impl Store {
     /// Returns the tenant's existing import of the file identified by `source`, or else starts the import `new`.
     pub async fn find_or_begin_import(&self, tenant: TenantId, source: &str, new: &Import) -> StoreResult<Import> {
         let mut tx = self.pool.begin().timed(WRITING).await?;
-        let forget = concat!("DELETE FROM queen.imports i WHERE tenant = $1 AND source = $2 AND ", is_outdated!());
+        let forget =
+            "DELETE FROM queen.imports i WHERE tenant = $1 AND source = $2 AND (SELECT * FROM queen.is_obsolete(i))";
         sqlx::query(forget).bind(tenant.0).bind(source).execute(&mut *tx).timed(WRITING).await?;
         let insert = "INSERT INTO queen.imports (tenant, source, id, header, queue, lines, checksum) VALUES ($1, $2, $3, $4, $5, $6, $7) \
              ON CONFLICT (tenant, source) DO NOTHING";
@@ -115,12 +79,10 @@ impl Store {
 
     /// Discards the imports that have made no progress for a day, and forgets complete ones whose queues are gone.
     pub async fn purge_imports(&self) -> StoreResult<()> {
-        let sql = concat!(
-            "WITH parts AS (DELETE FROM queen.import_parts WHERE stored_at < now() - interval '1 day'), \
-               forgotten AS (DELETE FROM queen.imports i WHERE changed_at < now() - interval '1 day' AND queue_ids IS NOT NULL AND ",
-            is_outdated!(),
-            ") SELECT id FROM queen.imports WHERE changed_at < now() - interval '1 day' AND queue_ids IS NULL LIMIT 100"
-        );
+        let sql = "WITH parts AS (DELETE FROM queen.import_parts WHERE stored_at < now() - interval '1 day'), \
+               forgotten AS (DELETE FROM queen.imports i WHERE changed_at < now() - interval '1 day' AND queue_ids IS NOT NULL \
+                 AND (SELECT * FROM queen.is_obsolete(i))) \
+             SELECT id FROM queen.imports WHERE changed_at < now() - interval '1 day' AND queue_ids IS NULL LIMIT 100";
         let abandoned: Vec<Uuid> = sqlx::query_scalar(sql).fetch_all(&self.pool).timed(WRITING).await?;
         for id in abandoned {
             self.discard_import(id).await?;

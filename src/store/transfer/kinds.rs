@@ -123,33 +123,11 @@ pub(super) const LINEAGE: [Field; 3] = [
 ];
 const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 
-/// SQL that adds (`"+"`) or subtracts (`"-"`) the last 40 bits of the import's id `$1` in the last 60 bits of a UUID.
-/// Unlike random ids, the results keep their order, which is also the order of dead letters and of timers that are due
-/// together.
-macro_rules! shifted_id {
-    ($id:literal, $sign:literal) => {
-        concat!(
-            "(left(",
-            $id,
-            "::text, 20) || lpad(to_hex((('x' || right(replace(",
-            $id,
-            "::text, '-', ''), 15))::bit(60)::bigint ",
-            $sign,
-            " ('x' || right($1::uuid::text, 10))::bit(40)::bigint) & ((1::bigint << 60) - 1)), 15, '0'))::uuid"
-        )
-    };
-}
-
-pub(super) use shifted_id;
-
 /// SQL for the id under which an imported record is stored. A file import stores temporary ids until it completes
 /// (`publish.rs`). The file's own ids could collide with the original rows, or with a concurrent import of the same
 /// file, because ids must be unique across tenants.
-const WRITTEN_ID: &str = concat!(
-    "CASE WHEN (SELECT 1 FROM queen.imports WHERE id = $1) IS NULL THEN r.id ELSE ",
-    shifted_id!("r.id", "+"),
-    " END"
-);
+const WRITTEN_ID: &str =
+    "CASE WHEN (SELECT 1 FROM queen.imports WHERE id = $1) IS NULL THEN r.id ELSE queen.shifted_id(r.id, $1, 1) END";
 
 pub static QUEUE: Kind = Kind {
     name: "queue",

@@ -12,9 +12,9 @@ use super::digests::Filter;
 use super::kinds::PARTITION;
 use super::statements::{PARTITION_OF, QUEUE_OF, QUEUES, partition_bucket, partitions};
 use super::writer::Writer;
-use crate::store::catalog::new_rows::insert_partitions;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::age_lists::LIST_MAX;
+use crate::store::statement::sql_file;
 
 /// The offsets of a partition that a tenant move has yet to copy to the target. Times are Unix microseconds.
 #[derive(Clone, Debug, Serialize, Deserialize, sqlx::FromRow)]
@@ -48,75 +48,11 @@ pub struct Run {
     pub frames: Option<(i32, Vec<u8>)>,
 }
 
-/// Builds SQL for the commit time of the message at `offset`, in Unix microseconds, or NULL if it is not stored.
-pub(super) fn time_at(partition: &str, offset: &str) -> String {
-    let of = |table: &str, count: &str| {
-        format!(
-            "(SELECT CASE WHEN base_offset + {count} > {offset} THEN created_at END FROM queen.{table} \
-              WHERE partition_id = {partition} AND base_offset <= {offset} ORDER BY base_offset DESC LIMIT 1)"
-        )
-    };
-    let (segment, hashes) = (of("log_segments", "message_count"), of("log_txns", "octet_length(hashes) / 16"));
-    format!("(extract(epoch FROM coalesce({segment}, {hashes})) * 1000000)::bigint")
-}
-
-/// Upserts imported partitions and returns the offsets still to copy. A partition that was copied earlier is emptied
-/// (`is_stale`) if the source cell has since recreated it or lost commits.
-const WRITE_PARTITIONS: &str = concat!(
-    ", compared AS MATERIALIZED (SELECT r.*, r.partition AS name, p.ctid AS place, p.log_start, p.txns_start, s.is_stale, \
-       coalesce(p.id, nextval('queen.log_partitions_id_seq')) AS id, \
-       greatest(least(r.\"firstOffset\", r.\"firstHashOffset\") - 1, CASE WHEN NOT s.is_stale THEN p.last_offset END) AS stored \
-     FROM placed r LEFT JOIN LATERAL ( \
-         SELECT ctid, * FROM queen.log_partitions WHERE queue_id = r.queue_id AND name = r.partition LIMIT 1) p ON true, \
-       LATERAL (SELECT coalesce(p.created_at, p.last_write_at) <> r.\"createdAt\" OR p.log_start > r.\"firstOffset\" \
-         OR p.txns_start > r.\"firstHashOffset\" OR p.last_offset > r.\"lastOffset\" \
-         OR p.last_offset = r.\"lastOffset\" AND p.last_write_at <> r.\"lastWriteAt\" AS is_stale) s), \
-     no_segments AS (DELETE FROM queen.log_segments WHERE ctid = ANY (ARRAY(SELECT s.ctid FROM compared r, LATERAL ( \
-       SELECT ctid FROM queen.log_segments WHERE partition_id = r.id \
-         AND base_offset < CASE WHEN r.is_stale THEN 9223372036854775807 ELSE r.\"firstOffset\" END OFFSET 0) s \
-       WHERE r.is_stale OR r.log_start < r.\"firstOffset\"))), \
-     no_hashes AS (DELETE FROM queen.log_txns WHERE ctid = ANY (ARRAY(SELECT s.ctid FROM compared r, LATERAL ( \
-       SELECT ctid FROM queen.log_txns WHERE partition_id = r.id \
-         AND base_offset < CASE WHEN r.is_stale THEN 9223372036854775807 ELSE r.\"firstHashOffset\" END OFFSET 0) s \
-       WHERE r.is_stale OR r.txns_start < r.\"firstHashOffset\"))), \
-     changed AS (UPDATE queen.log_partitions p SET last_offset = r.stored, log_start = r.\"firstOffset\", \
-       txns_start = r.\"firstHashOffset\", last_write_at = r.\"lastWriteAt\", created_at = r.\"createdAt\", \
-       initial_offset = r.\"initialOffset\" FROM compared r WHERE p.ctid = r.place), \
-     fresh AS MATERIALIZED (SELECT * FROM compared WHERE place IS NULL), \
-     inserted AS (",
-    insert_partitions!(
-        "fresh",
-        "last_offset, log_start, txns_start, initial_offset, last_write_at, created_at",
-        "stored, \"firstOffset\", \"firstHashOffset\", \"initialOffset\", \"lastWriteAt\", nullif(\"createdAt\", \"lastWriteAt\")"
-    ),
-    "), empty AS (INSERT INTO queen.empty_partitions (partition_id, look_at) \
-       SELECT id, clock_timestamp() + interval '1 day' FROM compared WHERE \"firstOffset\" > \"lastOffset\" ON CONFLICT DO NOTHING) \
-     SELECT queue, partition, (extract(epoch FROM \"createdAt\") * 1000000)::bigint AS created, stored + 1 AS first, \
-       \"lastOffset\" AS last, CASE WHEN NOT is_stale THEN "
-);
-
 /// Deletes the segments and hashes of the partitions in the CTE `doomed`, so that they are copied again.
 const RESET: &str = "ids AS MATERIALIZED (SELECT ARRAY(SELECT id FROM doomed) AS ids), \
      no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])) \
      UPDATE queen.log_partitions SET last_offset = least(log_start, txns_start) - 1 WHERE id = ANY ((SELECT ids FROM ids)::bigint[])";
-
-/// Inserts imported segments and deduplication hashes, and advances `last_offset`. A partition's first segment and
-/// first hashes also add it to `queen.log_age_lists`, where retention finds partitions with old data.
-const APPEND: &str = "WITH n AS MATERIALIZED ( \
-       SELECT * FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::timestamptz[], $5::bytea[], $6::bool[], $7::int[], $8::bytea[], \
-         $9::bigint[], $10::bigint[]) AS n (id, queue_id, base, at, hashes, dated, bytes, frames, log_start, txns_start)), \
-     segments AS (INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames) \
-       SELECT id, base, at, octet_length(hashes) / 16, bytes, frames FROM n WHERE frames IS NOT NULL), \
-     txns AS (INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) \
-       SELECT id, base, at, hashes, dated FROM n WHERE base >= txns_start), \
-     listed AS (INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) \
-       SELECT kind, queue_id, min(at), array_agg(id ORDER BY id) FROM ( \
-         SELECT kind, queue_id, at, id, (row_number() OVER (PARTITION BY kind, queue_id ORDER BY at) - 1) / $11 AS list \
-         FROM n, LATERAL (VALUES (0, log_start), (1, txns_start)) AS k (kind, start) WHERE base = start) firsts \
-       GROUP BY kind, queue_id, list) \
-     UPDATE queen.log_partitions p SET last_offset = e.last_offset \
-     FROM (SELECT id, max(base + octet_length(hashes) / 16 - 1) AS last_offset FROM n GROUP BY id) e WHERE p.id = ANY (ARRAY[e.id])";
 
 #[derive(Clone, Copy, Debug, sqlx::FromRow)]
 struct Stored {
@@ -132,11 +68,7 @@ impl Writer {
     /// Inserts or updates the partitions in the JSON array `records`, and deletes messages that the source no longer
     /// retains. Returns the offsets that remain to be copied for each partition.
     pub async fn write_partitions(&mut self, records: &str) -> StoreResult<Vec<Span>> {
-        let sql = format!(
-            "{}{WRITE_PARTITIONS}{} END AS previous FROM compared r",
-            PARTITION.placed(),
-            time_at("r.id", "r.stored")
-        );
+        let sql = format!("{}, {}", PARTITION.placed(), sql_file!("write_partitions"));
         sqlx::query_as(AssertSqlSafe(sql))
             .bind(self.tenant.0)
             .bind(records)
@@ -199,7 +131,7 @@ impl Writer {
             }
         }
         let rows = || accepted.iter();
-        sqlx::query(APPEND)
+        sqlx::query(sql_file!("append_log"))
             .bind(rows().map(|(partition, _)| partition.id).collect::<Vec<_>>())
             .bind(rows().map(|(partition, _)| partition.queue_id).collect::<Vec<_>>())
             .bind(rows().map(|(_, run)| run.base_offset).collect::<Vec<_>>())

@@ -8,7 +8,7 @@ use sqlx::AssertSqlSafe;
 
 use super::WRITING;
 use super::conflicts::Decrypt;
-use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES, shifted_id};
+use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES};
 use super::writer::{Destination, Writer};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::names::lock_all_names;
@@ -18,32 +18,11 @@ use crate::store::tenant_states::clear_state;
 const REPLACED: &str = "(SELECT id, name, created_at, encryption_enabled FROM queen.queues WHERE tenant = $1 OFFSET 0) n, \
      LATERAL (SELECT id, name, encryption_enabled FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name) OFFSET 0) o";
 
-/// SQL for the final id of the imported row `n`. The row gets its original id from the file if that id is unused, and
-/// otherwise keeps its temporary id. A copy always keeps its temporary id, because it may later share a cell with the
-/// original.
-macro_rules! final_id {
-    ($table:literal) => {
-        concat!(
-            "CASE WHEN $4 AND (SELECT 1 FROM queen.",
-            $table,
-            " o WHERE o.id = ",
-            shifted_id!("n.id", "-"),
-            ") IS NULL THEN ",
-            shifted_id!("n.id", "-"),
-            " ELSE n.id END"
-        )
-    };
-}
-
-/// SQL for the id of the message that an imported timer will store.
-macro_rules! final_message_id {
-    () => {
-        concat!("CASE WHEN $4 THEN message_id ELSE ", shifted_id!("message_id", "+"), " END")
-    };
-}
-
 /// The statements that move imported rows from the temporary tenant id to the real tenant. On a conflict, the tenant's
 /// existing row is kept, unless it is a key-value entry that has expired or has the lower version.
+///
+/// A restored row gets its original id from the file if that id is unused. A copy always keeps its temporary id, because it may
+/// later share a cell with the original.
 const HAND_OVER: &[&str] = &[
     // Some consumer groups pop from all queues that have a given `namespace` or `task` option. Subscribe them to the
     // matching imported queues, as if those had just been created.
@@ -58,11 +37,10 @@ const HAND_OVER: &[&str] = &[
     "UPDATE queen.consumer_groups SET subscribed_at = now() \
      WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1)) AND (mode = 'new') IS TRUE AND subscribed_at > now()",
     "UPDATE queen.retention_queues SET check_at = now() WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1))",
-    concat!(
-        "UPDATE queen.dead_letters n SET tenant = $2, queue_name = coalesce($3, queue_name), id = ",
-        final_id!("dead_letters"),
-        " WHERE tenant = $1"
-    ),
+    "UPDATE queen.dead_letters n SET tenant = $2, queue_name = coalesce($3, queue_name), id = \
+           CASE WHEN $4 AND (SELECT 1 FROM queen.dead_letters o WHERE o.id = queen.shifted_id(n.id, $1, -1)) IS NULL \
+           THEN queen.shifted_id(n.id, $1, -1) ELSE n.id END \
+           WHERE tenant = $1",
     // The no-op assignment to `namespace` fires a trigger, which registers the consumer groups that subscribed before
     // the queue existed.
     "WITH given AS (UPDATE queen.queues SET tenant = $2, name = coalesce($3, name), namespace = namespace, \
@@ -77,19 +55,15 @@ const HAND_OVER: &[&str] = &[
     "UPDATE queen.kv SET tenant = $2, row_id = DEFAULT WHERE tenant = $1",
     "DELETE FROM queen.timers n WHERE tenant = $1 \
        AND (SELECT 1 FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key) IS NOT NULL",
-    concat!(
-        "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue), row_id = DEFAULT, message_id = ",
-        final_message_id!(),
-        " WHERE tenant = $1"
-    ),
+    "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue), row_id = DEFAULT, message_id = \
+           CASE WHEN $4 THEN message_id ELSE queen.shifted_id(message_id, $1, 1) END \
+           WHERE tenant = $1",
     // If the tenant already has a stream query of the same name, the imported query replaces it and takes over its id.
-    concat!(
-        "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
+    "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
            AND name = ANY (ARRAY(SELECT name FROM queen.stream_queries WHERE tenant = $1)) RETURNING id, name) \
-         UPDATE queen.stream_queries n SET tenant = $2, id = coalesce((SELECT id FROM old WHERE old.name = n.name), ",
-        final_id!("stream_queries"),
-        ") WHERE tenant = $1"
-    ),
+         UPDATE queen.stream_queries n SET tenant = $2, id = coalesce((SELECT id FROM old WHERE old.name = n.name), \
+         CASE WHEN $4 AND (SELECT 1 FROM queen.stream_queries o WHERE o.id = queen.shifted_id(n.id, $1, -1)) IS NULL \
+           THEN queen.shifted_id(n.id, $1, -1) ELSE n.id END) WHERE tenant = $1",
     "WITH n AS (DELETE FROM queen.queue_subscriptions WHERE tenant = $1 RETURNING *) \
      INSERT INTO queen.queue_subscriptions (tenant, queue_name, group_name, mode, subscribed_at, conflation, seen_at) \
      SELECT $2, queue_name, group_name, mode, subscribed_at, conflation, seen_at FROM n \
@@ -100,14 +74,10 @@ const HAND_OVER: &[&str] = &[
     "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 AND key IS NULL RETURNING *) \
      INSERT INTO queen.staged_messages (tenant, queue, partition, transaction_id, headers, payload) \
      SELECT $2, coalesce($3, queue), partition, transaction_id, headers, payload FROM n ORDER BY id",
-    concat!(
-        "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 RETURNING *) \
+    "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 RETURNING *) \
          INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, headers, payload, \
            is_absolute, staged_at) \
-         SELECT $2, coalesce($3, queue), key, deliver_at, ",
-        final_message_id!(),
-        ", partition, transaction_id, headers, payload, delayed_at IS NULL, greatest(delayed_at, clock_timestamp()) FROM n ORDER BY id"
-    ),
+         SELECT $2, coalesce($3, queue), key, deliver_at, CASE WHEN $4 THEN message_id ELSE queen.shifted_id(message_id, $1, 1) END, partition, transaction_id, headers, payload, delayed_at IS NULL, greatest(delayed_at, clock_timestamp()) FROM n ORDER BY id",
 ];
 
 /// Removes the `namespace` and `task` of a renamed queue, because the consumers that pop by these labels would process

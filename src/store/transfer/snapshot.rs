@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::digests::Filter;
 use super::kinds::Kind;
-use super::log::{Span, time_at};
+use super::log::Span;
 use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
 use super::{READING, STATEMENT_MAX};
 use crate::ids::TenantId;
@@ -51,20 +51,6 @@ pub struct LogRow {
     /// The segment's encoded messages, or its deduplication hashes if the segment has been deleted.
     pub bytes: Vec<u8>,
 }
-
-/// An SQL subquery for the segments of partition `p` that overlap the offsets `w.first` to `w.last`. For a segment that
-/// retention has deleted, it returns the deduplication hashes instead.
-const LOG: &str = "LATERAL ( \
-       (SELECT base_offset, created_at, octet_length(hashes) / 16 AS message_count, NULL::int AS payload_bytes, hashes AS bytes \
-        FROM queen.log_txns WHERE w.first < p.log_start AND partition_id = p.id AND base_offset < p.log_start AND base_offset <= w.last \
-          AND base_offset >= coalesce((SELECT base_offset FROM queen.log_txns WHERE partition_id = p.id AND base_offset <= w.first \
-            ORDER BY base_offset DESC LIMIT 1), 0) ORDER BY base_offset OFFSET 0) \
-       UNION ALL \
-       (SELECT base_offset, created_at, message_count, payload_bytes, frames \
-        FROM queen.log_segments WHERE partition_id = p.id AND base_offset <= w.last \
-          AND base_offset >= CASE WHEN w.first <= p.log_start THEN p.log_start ELSE (SELECT base_offset FROM queen.log_segments \
-            WHERE partition_id = p.id AND base_offset <= w.first ORDER BY base_offset DESC LIMIT 1) END ORDER BY base_offset OFFSET 0) \
-       OFFSET 0) l";
 
 /// A read-only transaction on its own connection, from which an export reads.
 #[derive(Debug)]
@@ -130,7 +116,8 @@ impl Snapshot {
     pub fn log(&mut self) -> BoxStream<'_, StoreResult<LogRow>> {
         let sql = format!(
             "SELECT q.name AS queue, p.name AS partition, w.*, l.* FROM {QUEUES}, {PARTITIONS}, \
-               LATERAL (SELECT false AS has_diverged, least(p.log_start, p.txns_start) AS first, p.last_offset AS last) w, {LOG}"
+               LATERAL (SELECT false AS has_diverged, least(p.log_start, p.txns_start) AS first, p.last_offset AS last) w, \
+               queen.log_between(p.id, p.log_start, w.first, w.last) l"
         );
         let query = sqlx::query_as(AssertSqlSafe(sql)).bind(self.tenant.0).bind(self.queue.clone());
         query.fetch(&mut self.connection).map(|row| row.during(READING)).boxed()
@@ -143,11 +130,12 @@ impl Snapshot {
             "SELECT r.queue, r.partition, w.*, l.* \
              FROM unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) \
                AS r (queue, partition, created, first, last, previous), {QUEUE_OF}, {PARTITION_OF}, \
-               LATERAL (SELECT CASE WHEN r.previous IS NULL THEN false ELSE coalesce({} <> r.previous, false) END AS has_diverged \
+               LATERAL (SELECT CASE WHEN r.previous IS NULL THEN false \
+                   ELSE coalesce((SELECT * FROM queen.commit_micros(p.id, r.first - 1)) <> r.previous, false) END AS has_diverged \
                  WHERE (extract(epoch FROM coalesce(p.created_at, p.last_write_at)) * 1000000)::bigint = r.created OFFSET 0) d, \
                LATERAL (SELECT d.has_diverged, greatest(least(p.log_start, p.txns_start), \
-                 CASE WHEN NOT d.has_diverged THEN r.first END) AS first, least(r.last, p.last_offset) AS last) w, {LOG}",
-            time_at("p.id", "r.first - 1")
+                 CASE WHEN NOT d.has_diverged THEN r.first END) AS first, least(r.last, p.last_offset) AS last) w, \
+               queen.log_between(p.id, p.log_start, w.first, w.last) l"
         );
         let numbers = |field: fn(&Span) -> Option<i64>| spans.iter().map(field).collect::<Vec<_>>();
         sqlx::query_as(AssertSqlSafe(sql))

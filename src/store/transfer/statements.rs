@@ -10,19 +10,14 @@ use super::kinds::{
     HIDDEN_FROM, INITIAL_OFFSET, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT, PAUSED_UNTIL, Parent, QUEUE,
     STREAM_STATE, TIME,
 };
-use crate::store::optional_name;
 
 /// A `FROM` item `q` with the queues of tenant `$1`, or only the queue named `$2`. Its column `group_names` maps group
 /// ids to names, which saves an index lookup per cursor. Columns that a statement does not use are not computed.
-pub(super) const QUEUES: &str = concat!(
-    "(SELECT id, name, (SELECT true FROM queen.consumer_groups g WHERE g.queue_id + 0 = q.id \
+pub(super) const QUEUES: &str = "(SELECT id, name, (SELECT true FROM queen.consumer_groups g WHERE g.queue_id + 0 = q.id \
          AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL LIMIT 1) AS has_snapshots, \
        (SELECT jsonb_object_agg(g.id, g.name) FROM (SELECT id, name FROM queen.consumer_groups \
          WHERE queue_id = ANY (ARRAY[q.id]) ORDER BY queue_id, name) g) AS group_names \
-     FROM queen.queues q WHERE tenant = $1 AND ",
-    optional_name!("name", "$2"),
-    " OFFSET 0) q"
-);
+     FROM queen.queues q WHERE tenant = $1 AND queen.matches_name(name, $2) OFFSET 0) q";
 pub(super) const PARTITIONS: &str = "LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p";
 /// A `FROM` item with the partitions of queue `q` that the JSON object `$4` lists. The caller appends an alias.
 pub(super) const NAMED_PARTITIONS: &str = "jsonb_array_elements_text($4::jsonb -> q.name) AS named (partition), \
@@ -68,7 +63,7 @@ impl Kind {
             (_, Some(rows)) => format!("{QUEUES}, {}, {rows}", partitions(filter)),
             _ if *self == PARTITION && filter.partitions.is_some() => format!("{QUEUES}, {NAMED_PARTITIONS} t"),
             (Parent::Tenant(None), None) => own("tenant = $1 AND $2::text IS NULL"),
-            (Parent::Tenant(Some(queue)), None) => own(&format!("tenant = $1 AND {queue}{}", optional_name!("", "$2"))),
+            (Parent::Tenant(Some(queue)), None) => own(&format!("tenant = $1 AND queen.matches_name({queue}, $2)")),
             (Parent::Queue, None) => format!("{QUEUES}, LATERAL {}", own("queue_id = q.id")),
             // Few partitions have rows in this table, so scan the table first instead of visiting every partition.
             (Parent::Partition, None) => format!(

@@ -5,51 +5,14 @@
 
 use super::DURING;
 use crate::ids::{GroupId, PartitionId, QueueId};
+use crate::store::Store;
 use crate::store::catalog::queues::QueueRow;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
 use crate::store::messages::scan_marks::{FullScan, ScanMark, ScanStart};
-use crate::store::timers::pending::pending_timers;
-use crate::store::{Store, newest};
+use crate::store::statement::sql_file;
 
 /// A count leaves no mark if more partitions are unfinished, and ignores one if more were written since.
 const MARKED_MAX: i32 = 20_000;
-
-/// Builds the count over the subquery `$partitions`, which is named `p`.
-macro_rules! count_in {
-    ($partitions:expr) => {
-        concat!(
-            "SELECT (coalesce(s.visible, 0) + t.due)::bigint AS visible, coalesce(s.hidden, 0)::bigint AS hidden, \
-               (coalesce(s.delayed, 0) + t.total - t.due)::bigint AS delayed, s.partitions, \
-               CASE WHEN coalesce(cardinality(s.unfinished), 0) <= $7 THEN coalesce(s.unfinished, '{}') END AS unfinished \
-             FROM (SELECT sum(undelayed - handed + coalesce(d.unfinished - d.leased, 0) - f.waiting) AS visible, \
-                 sum(d.leased) AS hidden, sum(greatest(p.last_offset - undelayed, 0) + f.waiting) AS delayed, count(*) AS partitions, \
-                 array_agg(p.id) FILTER (WHERE p.last_offset > handed OR d.unfinished > 0) AS unfinished FROM ",
-            $partitions,
-            "LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
-            newest!("group_id", "$4"),
-            ") c ON true, \
-               queen.last_expired(p.id, greatest(c.committed, p.log_start - 1), CASE WHEN $5 > 0 THEN p.last_offset END, \
-                 statement_timestamp(), $5) expired, \
-               greatest(c.handed_out, expired) handed, \
-               queen.last_undelayed(p.id, handed, p.last_offset, statement_timestamp(), $6) undelayed, \
-               queen.count_deliveries(p.id, $4, expired, c.handed_out, c.next_due) d, \
-               LATERAL (SELECT count(*) AS waiting FROM queen.deliveries WHERE d.retry_at IS NOT NULL AND queen.index_key(group_id) = $4 \
-                 AND queen.index_key(partition_id) = p.id AND queen.index_key(due_at) > statement_timestamp() AND is_waiting \
-                 AND log_offset - 1 > (SELECT queen.finished_to(p.id, $4, expired, c.handed_out))) f) s, \
-             (SELECT count(*) AS total, count(*) FILTER (WHERE deliver_at <= statement_timestamp()) AS due FROM",
-            pending_timers!("queen.timers", "tenant = $1 AND queue = $2", ""),
-            "t) t"
-        )
-    };
-}
-
-const COUNT_ALL: &str = count_in!(descending_page!("$3", "NULL::text", "ALL", "$8"));
-const COUNT_LISTED: &str = count_in!(concat!(
-    "(SELECT n.* FROM unnest($8::bigint[]) AS u (id), LATERAL (SELECT * FROM queen.log_partitions WHERE",
-    newest!("id", "u.id"),
-    ") n WHERE (n.queue_id = $3) IS TRUE) p "
-));
 
 #[derive(Clone, Copy, Debug, Default, sqlx::FromRow)]
 pub struct MessageCounts {
@@ -80,7 +43,7 @@ struct CountRow {
 
 impl Store {
     pub async fn has_more_partitions_than(&self, queue: QueueId, limit: i64) -> StoreResult<bool> {
-        let sql = concat!("SELECT count(*) > $2 FROM ", descending_page!("$1", "NULL::text", "$2 + 1", "$3"));
+        let sql = "SELECT count(*) > $2 FROM queen.descending_page($1, NULL, $2 + 1, $3)";
         sqlx::query_scalar(sql)
             .bind(queue.0)
             .bind(limit)
@@ -128,18 +91,16 @@ impl Store {
 
     async fn count_among(&self, queue: &QueueRow, group: GroupId, listed: Option<Vec<i64>>) -> StoreResult<CountRow> {
         let name = queue.qualified_name();
-        let query = sqlx::query_as(if listed.is_some() { COUNT_LISTED } else { COUNT_ALL })
+        let query = sqlx::query_as(sql_file!("count"))
             .bind(name.tenant.0)
             .bind(name.name)
             .bind(queue.id.0)
             .bind(group.0)
             .bind(retention_of(queue))
             .bind(queue.options.delayed_processing)
-            .bind(MARKED_MAX);
-        let query = match listed {
-            Some(partitions) => query.bind(partitions),
-            None => query.bind(self.has_old_versions()),
-        };
+            .bind(MARKED_MAX)
+            .bind(self.has_old_versions())
+            .bind(listed);
         query.fetch_one(&self.pool).timed(DURING).await
     }
 }

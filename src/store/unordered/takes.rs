@@ -11,26 +11,19 @@ use sqlx::postgres::PgRow;
 use super::DURING;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
 use crate::store::Store;
-use crate::store::catalog::groups::seed_cursors;
 use crate::store::cursors::claims::general::Claimed;
 use crate::store::cursors::claims::prefetch::{BindPrefetch, ClaimSql, Prefetch, Prefetched};
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::messages::partition_pages::descending_page;
 use crate::store::statement::{PositionalRow, positional_row, sql_file};
 
 const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
 /// First creates the group's cursors in the partitions `$12`. The function sees them because it is volatile, and because
 /// its first argument depends on the insert.
-const SEED_AND_TAKE: &str = concat!(
-    seed_cursors!("$2::int, unnest($12::bigint[])", "true"),
-    "SELECT * FROM queen.take_messages((SELECT $1::int FROM seeded HAVING count(*) >= 0), $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
-);
-const RECEIVE: &str = concat!(
-    "SELECT * FROM queen.receive_messages($1, $2, $3, \
-       (SELECT CASE WHEN count(*) BETWEEN 1 AND $13 THEN array_agg(id) ELSE '{}' END FROM ",
-    descending_page!("$1", "NULL::text", "$13 + 1", "$14"),
-    "), $4, $5, $6, $7, $8, $9, $10, $11, $12)"
-);
+const SEED_AND_TAKE: &str = "SELECT * FROM queen.take_messages((SELECT $1::int \
+     WHERE queen.seed_cursors(array_fill($2::int, ARRAY[cardinality($12::bigint[])]), $12, true) >= 0), $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+const RECEIVE: &str = "SELECT * FROM queen.receive_messages($1, $2, $3, \
+     (SELECT CASE WHEN count(*) BETWEEN 1 AND $13 THEN array_agg(id) ELSE '{}' END FROM queen.descending_page($1, NULL, $13 + 1, $14)), \
+     $4, $5, $6, $7, $8, $9, $10, $11, $12)";
 
 /// Redeliveries are not prefetched, because they come one per row, and each would repeat its segment.
 const NEW_RANGE: &str = "CASE WHEN kind IN ('leased', 'alone') AND attempt = 1 THEN partition END, first, last";

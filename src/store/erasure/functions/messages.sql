@@ -58,3 +58,10 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.drop_removed_letter FROM PUBLIC;
 CREATE TRIGGER drop_removed AFTER INSERT ON queen.dead_letters FOR EACH ROW EXECUTE FUNCTION queen.drop_removed_letter();
+
+-- The id of an unfinished removal, and those of the earlier requests that it repeats.
+CREATE OR REPLACE FUNCTION queen.removal_attempts(removal uuid) RETURNS SETOF uuid LANGUAGE sql STABLE AS $$
+    SELECT o.id FROM queen.erasures e, LATERAL (SELECT * FROM queen.erasures WHERE phase = 'message' AND erased_at <= e.erased_at OFFSET 0) o
+    WHERE e.id = removal AND (o.tenant, o.queue, o.partition, o.txn) = (e.tenant, e.queue, e.partition, e.txn)
+$$;
+GRANT EXECUTE ON FUNCTION queen.removal_attempts TO PUBLIC;

@@ -1,4 +1,4 @@
--- The steps that a guarded append adds for messages from queen.push (src/store/messages/sql/append.sql).
+-- The steps that a guarded append adds for messages from queen.push (src/store/messages/sql/append_general.sql).
 
 -- Whether skip_staged would do nothing for messages whose oldest transaction is `oldest`. If so, registrations on the queue wait until
 -- the caller's transaction ends, and its own waits for locks are limited to 100 ms, so that it gives up before they do.

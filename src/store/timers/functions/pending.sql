@@ -24,7 +24,7 @@ GRANT EXECUTE ON FUNCTION queen.is_timer_between TO PUBLIC;
 
 -- The pending timers of a queue from `first_key` up to `end_key`, or with `spans_queues`, which must be a constant, all of the tenant's
 -- from there on. It returns the first `rows_max` unchanged timers, and as many latest changes that are no cancellations. Sort the result
--- with `COLLATE "C"`, because the columns of a function have the default collation.
+-- with `COLLATE "C"`, because the columns of a function have the default collation. The first key after `k` is `k || chr(1)`.
 CREATE OR REPLACE FUNCTION queen.pending_timers(of_tenant uuid, first_queue text, first_key text DEFAULT '',
     end_key text DEFAULT queen.last_name(), rows_max bigint DEFAULT NULL, spans_queues boolean DEFAULT false)
 RETURNS TABLE (tenant uuid, queue text, key text, partition text, txn text, message_id uuid, producer_sub text, is_zstd boolean,
@@ -51,3 +51,9 @@ LANGUAGE sql STABLE AS $$
     ORDER BY queue, key LIMIT rows_max)
 $$;
 GRANT EXECUTE ON FUNCTION queen.pending_timers TO PUBLIC;
+
+-- Identifies a queue in a plan (`turns.rs`). A collision only makes a queue wait for the next plan.
+CREATE OR REPLACE FUNCTION queen.queue_hash(tenant uuid, queue text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+    SELECT hashtextextended($2, uuid_hash($1))
+$$;
+GRANT EXECUTE ON FUNCTION queen.queue_hash TO PUBLIC;

@@ -85,18 +85,11 @@ pub static STREAM_QUERY: Kind = Kind {
     ..KIND
 };
 
-/// SQL for the text that stands for the partition's id in an exported state key. No stored key contains this text,
-/// because stored keys use U+0001 only in two escape sequences (`store/streams/mod.rs`).
-macro_rules! own_partition {
-    () => {
-        r"E'{\x01partitionId}'"
-    };
-}
-
 /// One key of a stream query's state.
 ///
 /// Clients put the partition's id into their keys, and the partition gets another id in each copy. The record has a
-/// placeholder instead, so it is the same in all copies. When it is written, `$3` maps partitions to their UUIDs.
+/// placeholder instead, so it is the same in all copies. When it is written, `$3` maps partitions to their UUIDs. No stored
+/// key contains the placeholder, because stored keys use U+0001 only in two escape sequences (`store/streams/mod.rs`).
 pub static STREAM_STATE: Kind = Kind {
     name: "streamState",
     table: "stream_state",
@@ -105,7 +98,7 @@ pub static STREAM_STATE: Kind = Kind {
         OF_QUEUE,
         OF_PARTITION,
         ("query", "s.name", "text"),
-        ("key", concat!("replace(t.key, h.wire_id::text, ", own_partition!(), ")"), "text"),
+        ("key", r"replace(t.key, h.wire_id::text, E'{\x01partitionId}')", "text"),
         ("updatedAt", "t.updated_at", TIME),
         ("windowEnd", "t.window_end", "float8"),
         ("bytes", "t.bytes", "int"),
@@ -123,7 +116,7 @@ pub static STREAM_STATE: Kind = Kind {
     lookups: ", LATERAL (SELECT state_id FROM queen.stream_queries WHERE tenant = $1 AND name = r.query OFFSET 0) x",
     columns: &[
         ("state_id", "r.state_id"),
-        ("key", concat!("replace(r.key, ", own_partition!(), ", $3::jsonb ->> r.partition_id::text)")),
+        ("key", r"replace(r.key, E'{\x01partitionId}', $3::jsonb ->> r.partition_id::text)"),
         TEXT_VALUE,
         ENCRYPTED,
     ],

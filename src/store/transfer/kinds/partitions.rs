@@ -26,14 +26,13 @@ pub static PARTITION: Kind = Kind {
 };
 
 /// CTEs that delete all rows that belong to the deleted partitions, whose ids are in the CTE `gone`.
-pub(in crate::store::transfer) const DELETE_PARTITIONS: &str = ", ids AS MATERIALIZED (SELECT ARRAY(SELECT id FROM gone) AS ids), \
-     no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_cursors AS (DELETE FROM queen.log_consumers WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_keys AS (DELETE FROM queen.send_keys WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_deliveries AS (DELETE FROM queen.deliveries WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_letters AS (DELETE FROM queen.dead_letters WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_replays AS (DELETE FROM queen.group_replays WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_state AS (DELETE FROM queen.stream_state WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_shards AS (DELETE FROM queen.stream_shards WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
-     no_checks AS (DELETE FROM queen.empty_partitions WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[]))";
+pub(in crate::store::transfer) const DELETE_PARTITIONS: &str = ", no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_cursors AS (DELETE FROM queen.log_consumers WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_keys AS (DELETE FROM queen.send_keys WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_deliveries AS (DELETE FROM queen.deliveries WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_letters AS (DELETE FROM queen.dead_letters WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_replays AS (DELETE FROM queen.group_replays WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_state AS (DELETE FROM queen.stream_state WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_shards AS (DELETE FROM queen.stream_shards WHERE partition_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_checks AS (DELETE FROM queen.empty_partitions WHERE partition_id = ANY (ARRAY(SELECT id FROM gone)))";

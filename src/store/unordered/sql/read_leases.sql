@@ -2,11 +2,11 @@
 -- it has been purged. Takes no lock.
 --
 --   $1 lease_ids uuid[] (distinct)
+-- With `named`, of a lease that has `rows_max` messages or more, only those that decide its acks are read:
+--   Per lease:  $2 rows_max bigint[]        $3 low int[]   $4 high int[] (its acks are those after `low`, up to `high`)
+--   Per ack:    $5 partition_ids bigint[]   $6 hashes bytea[] (NULL for the whole partition)
 WITH held AS MATERIALIZED (
 \if :named
-    -- Of a lease that has `rows_max` messages or more, only those that decide its acks are read.
-    --   Per lease:  $2 rows_max bigint[]        $3 low int[]   $4 high int[] (its acks are those after `low`, up to `high`)
-    --   Per ack:    $5 partition_ids bigint[]   $6 hashes bytea[] (NULL for the whole partition)
     SELECT d.* FROM (
         SELECT CASE WHEN cardinality(addresses) = rows_max
             THEN queen.named_deliveries(lease, ($5::bigint[])[low + 1:high], ($6::bytea[])[low + 1:high]) ELSE addresses END AS addresses
