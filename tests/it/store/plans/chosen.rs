@@ -65,7 +65,7 @@ const HOT: &[(&str, &str)] = &[
     ("first claim", "placed AS MATERIALIZED"),
     ("reading", "frames FROM"),
     ("paging partitions", "array_agg(p.id ORDER BY p.name) FILTER"),
-    ("first partitions of many queues", "ORDER BY name LIMIT $3) p JOIN queen.consumer_groups"),
+    ("first partitions of many queues", "queen.ascending_page(u.queue_id"),
     ("registering groups", "unregistered AS MATERIALIZED"),
     ("subscribing to a missing queue", "INSERT INTO queen.queue_subscriptions"),
     ("labels", "namespace = $2"),
