@@ -6,15 +6,6 @@ use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 
-/// A subquery `p` for one page of the partitions of queue `$1`, in name order. It returns up to `$3` partitions after
-/// the name `$2`, or from the start if `$2` is NULL.
-macro_rules! page_of_partitions {
-    () => {
-        "(SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND name >= coalesce($2, '') AND name IS DISTINCT FROM $2 \
-           ORDER BY name LIMIT $3) p "
-    };
-}
-
 /// Builds a subquery `p` for one page of a queue's partitions, in descending name order. The page starts below the name
 /// `$before`, or at the highest name if that is NULL. If `$skips` is true, each partition is found by its own index
 /// lookup, which avoids reading dead row versions.
@@ -47,7 +38,7 @@ macro_rules! descending_page {
     };
 }
 
-pub(in crate::store) use {descending_page, page_of_partitions};
+pub(in crate::store) use descending_page;
 
 const DURING: &str = "paging partitions";
 
