@@ -1,17 +1,17 @@
 -- Resets one page of a queue's age lists to the time of their oldest segment. Returns false if no queue is waiting for that.
 --
 -- Queues take turns, one page each. The statement locks the queue's request, so a concurrent change of its options waits, and then
--- restarts it at the first page.
+-- restarts it at the first page. A pass ignores the lists that were written after its start, or it could follow the postponed ones forever.
 --
 --   $1 partitions_max bigint
 WITH request AS MATERIALIZED (
-  SELECT queue_id, after_at, after_id, 0::smallint AS kind FROM queen.retention_rechecks
-  WHERE queued_at > '-infinity' ORDER BY queued_at LIMIT 1 FOR UPDATE SKIP LOCKED),
+  SELECT queue_id, after_at, after_id, coalesce(until_id, nextval('queen.log_age_lists_id_seq')) AS until_id, 0::smallint AS kind
+  FROM queen.retention_rechecks WHERE queued_at > '-infinity' AND release_from IS NULL ORDER BY queued_at LIMIT 1 FOR UPDATE SKIP LOCKED),
 page AS MATERIALIZED (
   SELECT l.* FROM request r CROSS JOIN LATERAL (
     SELECT l.*, sum(cardinality(l.partition_ids)) OVER (ORDER BY l.oldest_at, l.id) - cardinality(l.partition_ids) AS before
     FROM (SELECT * FROM queen.log_age_lists l WHERE l.kind = r.kind AND l.queue_id = r.queue_id
-      AND (l.oldest_at, l.id) > (r.after_at, r.after_id) ORDER BY l.oldest_at, l.id LIMIT $1) l) l
+      AND (l.oldest_at, l.id) > (r.after_at, r.after_id) AND (l.id < r.until_id) IS TRUE ORDER BY l.oldest_at, l.id LIMIT $1) l) l
   WHERE l.before < $1),
 ages AS MATERIALIZED (
   SELECT l.kind, l.queue_id, l.oldest_at, l.id, (
@@ -29,7 +29,8 @@ restored AS (UPDATE queen.log_age_lists l SET oldest_at = a.created_at FROM post
 scheduled AS (UPDATE queen.retention_queues q SET check_at = least(q.check_at, statement_timestamp())
   FROM (SELECT queue_id, kind FROM postponed LIMIT 1) a
   WHERE q.queue_id = ANY (ARRAY[a.queue_id]) AND (q.kind = a.kind) IS TRUE),
-advanced AS (UPDATE queen.retention_rechecks r SET queued_at = clock_timestamp(), after_at = l.oldest_at, after_id = l.id
+advanced AS (UPDATE queen.retention_rechecks r SET queued_at = clock_timestamp(), after_at = l.oldest_at, after_id = l.id,
+    until_id = (SELECT until_id FROM request)
   FROM (SELECT queue_id, oldest_at, id FROM page ORDER BY oldest_at DESC, id DESC LIMIT 1) l
   WHERE r.queue_id = ANY (ARRAY[l.queue_id])),
 completed AS (DELETE FROM queen.retention_rechecks
