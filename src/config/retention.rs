@@ -36,7 +36,7 @@ pub struct RetentionConfig {
     pub safety_walk_ms: u64,
 
     /// Number of days after which an empty partition is deleted if it has had no pushes or pops
-    #[arg(long, env = "PARTITION_CLEANUP_DAYS", value_name = "DAYS", default_value_t = 30)]
+    #[arg(long, env = "PARTITION_CLEANUP_DAYS", value_name = "DAYS", default_value_t = 2)]
     pub partition_cleanup_days: u32,
 
     /// Automatically delete empty partitions that have not been used for a number of days (set by

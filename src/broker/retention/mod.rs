@@ -67,7 +67,7 @@ const BUSY_QUEUE_ROWS: i64 = 100;
 /// The interval between cleanups of empty partitions and old history.
 const CLEANUP_EVERY: Duration = Duration::from_secs(60);
 /// The number of empty partitions that are checked together.
-const CLEANUP_PARTITIONS: i64 = 250;
+const CLEANUP_PARTITIONS: i64 = 500;
 /// The number of partitions per statement whose next retention check is rescheduled after a queue's options change.
 const RECHECK_PARTITIONS: i64 = 1000;
 /// The time that one retention pass may spend on rescheduling the checks of partitions after queue options changed.

@@ -19,10 +19,6 @@ use crate::store::{Connection, Store};
 /// dead letters or stream state can keep millions of partitions for good.
 const RECHECK_SECONDS: f64 = 3600.0;
 
-/// The `kind` under which the retention history records a removed partition. The leading underscores hide it from the
-/// analytics reports.
-pub const PARTITION_DELETED: &str = "__partition_deleted__";
-
 impl Store {
     /// Removes up to `partitions_max` empty partitions that have been unused for `age`, and their cursors. Returns the
     /// number of partitions checked, and the queue of each removed one. A partition is empty if it has no segments,
@@ -57,19 +53,15 @@ impl Store {
         let unused: Vec<i64> = unused.into_iter().map(|(id, _)| id).collect();
         let (gone, queues) =
             if unused.is_empty() { (Vec::new(), Vec::new()) } else { self.remove_unused(&unused, age).await? };
-        // Update `queen.empty_partitions` for the partitions that were not removed. Delete the entry if the partition
-        // has segments again, and otherwise schedule its next check.
-        sqlx::query(sql_file!("recheck_empty"))
-            .bind(candidates.iter().filter(|id| !gone.contains(id)).copied().collect::<Vec<_>>())
-            .bind(RECHECK_SECONDS)
-            .bind(age.as_secs_f64())
-            .execute(&self.claims)
-            .timed("removing partitions")
-            .await?;
+        let stays: Vec<i64> = candidates.iter().filter(|id| gone.binary_search(id).is_err()).copied().collect();
+        if !stays.is_empty() {
+            let recheck = sqlx::query(sql_file!("recheck_empty")).bind(stays).bind(RECHECK_SECONDS);
+            recheck.bind(age.as_secs_f64()).execute(&self.claims).timed("removing partitions").await?;
+        }
         Ok((candidates.len() as u64, queues.into_iter().map(QueueId).collect()))
     }
 
-    /// Removes the candidates that are still unused once they are locked. Returns their ids, and those of their queues.
+    /// Removes the candidates that are still unused once they are locked. Returns their sorted ids, and those of their queues.
     async fn remove_unused(&self, candidates: &[i64], age: Duration) -> StoreResult<(Vec<i64>, Vec<i32>)> {
         let mut tx = self.pool.begin().timed("begin of retention").await?;
         let locked: Vec<i64> = sqlx::query_scalar(
@@ -91,16 +83,6 @@ impl Store {
         let raised = raise_initial_offsets(&mut tx, &gone).await?;
         gone.retain(|(_, queue)| raised.contains(queue));
         let (gone, queues): (Vec<i64>, Vec<i32>) = gone.into_iter().unzip();
-        sqlx::query(
-            "INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages) \
-             SELECT q.tenant, q.id, p.id, 1, $2, 0 FROM queen.log_partitions p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
-             WHERE p.id = ANY($1)",
-        )
-        .bind(&gone)
-        .bind(PARTITION_DELETED)
-        .execute(&mut *tx)
-        .timed("removing partitions")
-        .await?;
         delete_partitions(&mut tx, self.ids(), &gone, None).await?;
         tx.commit().timed("commit of retention").await?;
         Ok((gone, queues))
@@ -153,29 +135,8 @@ pub(in crate::store) async fn delete_partitions(
     partitions: &[i64],
     deleted_queue: Option<&str>,
 ) -> StoreResult<()> {
-    let keep_names = sqlx::query(
-        "INSERT INTO queen.former_partitions (wire_id, tenant, queue, partition) \
-         SELECT u.wire_id, t.tenant, p.queue, p.name FROM unnest($1::bigint[], $2::uuid[]) AS u (id, wire_id), \
-           LATERAL (SELECT tenant FROM queen.traces WHERE partition = u.wire_id LIMIT 1) t, \
-           LATERAL (SELECT name, coalesce($3::text, (SELECT q.name FROM queen.queues q WHERE q.id = queue_id)) AS queue \
-             FROM queen.log_partitions WHERE id = u.id LIMIT 1) p \
-         WHERE p.queue IS NOT NULL ON CONFLICT DO NOTHING",
-    );
     let wire_ids: Vec<Uuid> = partitions.iter().map(|id| ids.partition(PartitionId(*id))).collect();
-    keep_names
-        .bind(partitions)
-        .bind(wire_ids)
-        .bind(deleted_queue)
-        .execute(&mut *tx)
-        .timed("removing partitions")
-        .await?;
-    for statement in [
-        "DELETE FROM queen.log_consumers WHERE partition_id = ANY($1)",
-        "DELETE FROM queen.deliveries WHERE partition_id = ANY($1)",
-        "DELETE FROM queen.empty_partitions WHERE partition_id = ANY($1)",
-        "DELETE FROM queen.log_partitions WHERE id = ANY($1)",
-    ] {
-        sqlx::query(statement).bind(partitions).execute(&mut *tx).timed("removing partitions").await?;
-    }
+    let delete = sqlx::query(sql_file!("delete_partitions")).bind(partitions).bind(wire_ids).bind(deleted_queue);
+    delete.execute(tx).timed("removing partitions").await?;
     Ok(())
 }

@@ -72,9 +72,11 @@ async fn a_long_empty_partition_goes_and_comes_back_as_a_new_one() {
     for table in ["log_partitions", "log_consumers", "log_txns", "log_age_lists"] {
         assert_eq!(broker.db.row_counts().await[table], 0, "{table}");
     }
-    assert!(history(&broker.db).await.contains(&("__partition_deleted__".into(), 0)));
+    let checks = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM queen.empty_partitions");
+    assert_eq!(checks.fetch_one(&broker.db.pool).await.unwrap(), 0);
+    assert_eq!(history(&broker.db).await, [("max_wait_time_eviction".into(), 1)]);
     let report = broker.get("/api/v1/analytics/retention").await.expect(200).json();
-    assert_eq!(report["totals"]["totalMsgs"], 1, "reserved kinds are left out");
+    assert_eq!(report["totals"]["totalMsgs"], 1);
     assert_eq!(report["totals"]["eventCount"], 1);
 
     let again = broker.push_ids("q", "p", ["a"]).await.remove(0);
@@ -83,6 +85,15 @@ async fn a_long_empty_partition_goes_and_comes_back_as_a_new_one() {
         sqlx::query_scalar("SELECT id FROM queen.log_partitions").fetch_one(&broker.db.pool).await.unwrap();
     assert_ne!(before, after);
     assert_eq!(broker.pop(&Pop::queue("q").group("g").all()).await.ids(), ["a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_goes_after_two_unused_days() {
+    let broker = emptied().await;
+    broker.db.grow_old(Some("UPDATE queen.log_partitions SET last_write_at = now() - interval '47 hours'")).await;
+    assert!(survives(&broker).await);
+    broker.db.execute("UPDATE queen.log_partitions SET last_write_at = now() - interval '49 hours'").await;
+    assert!(!survives(&broker).await);
 }
 
 /// Each of the vetoes, alone.
