@@ -28,7 +28,7 @@ const LABELS_FROM_NAME: &str = "labelsFromName";
 const STRICT: &str = "strict";
 
 /// The options that have an effect, each with its unit if it is a duration.
-const OPTIONS: [(&str, Option<Unit>); 30] = [
+const OPTIONS: [(&str, Option<Unit>); 31] = [
     ("namespace", None),
     ("task", None),
     ("priority", None),
@@ -52,6 +52,7 @@ const OPTIONS: [(&str, Option<Unit>); 30] = [
     ("retentionEnabled", None),
     ("completedRetentionSeconds", Some(Unit::Seconds)),
     ("maxWaitTimeSeconds", Some(Unit::Seconds)),
+    ("keepLastMessage", None),
     ("deadLetterRetentionSeconds", Some(Unit::Seconds)),
     ("groupExpirySeconds", Some(Unit::Seconds)),
     ("maxStoredBytes", None),
@@ -223,6 +224,7 @@ impl ConfigureRequest {
                 max_stored_bytes: present.max_stored_bytes,
                 retry_backoff: present.retry_backoff,
                 retry_delay_max: present.retry_delay_max,
+                keep_last_message: present.keep_last_message,
                 dead_letter_retention_seconds: present.dead_letter_retention_seconds,
                 group_expiry_seconds: present.group_expiry_seconds,
                 ..QueueOptions::default()
@@ -273,6 +275,7 @@ impl ConfigureRequest {
             self.boolean(retention::SWITCH, defaults.retention_enabled, &mut o.retention_enabled)?;
         }
         self.integer("maxWaitTimeSeconds", defaults.max_wait_time_seconds, &mut o.max_wait_time_seconds)?;
+        self.boolean("keepLastMessage", false, &mut o.keep_last_message)?;
         self.integer("deadLetterRetentionSeconds", 0, &mut o.dead_letter_retention_seconds)?;
         self.integer("groupExpirySeconds", 0, &mut o.group_expiry_seconds)?;
         self.size("maxStoredBytes", &mut o.max_stored_bytes)?;
@@ -397,6 +400,9 @@ fn validate(o: &QueueOptions) -> Result<(), ConfigureError> {
     }
     if !o.ordered && o.window_buffer > 0 {
         return Err(invalid("windowBuffer", "needs an ordered queue; with ordered: false, use minPopWaitTime"));
+    }
+    if !o.ordered && o.keep_last_message {
+        return Err(invalid("keepLastMessage", "needs an ordered queue; set ordered: true, or keepLastMessage: false"));
     }
     if !(0..=CONCURRENCY_MAX).contains(&o.max_concurrency) {
         return Err(invalid(

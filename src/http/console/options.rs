@@ -89,6 +89,8 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
             "If retention is on, messages older than this are deleted once every consumer group has consumed them."),
         setting("retentionSeconds", "Keep all messages for", seconds("forever"), |o| o.retention_seconds.into(),
             "If retention is on, messages older than this are deleted, whether or not they have been consumed."),
+        setting("keepLastMessage", "Keep each key's last message", Kind::Switch, |o| o.keep_last_message.into(),
+            "If on, retention never deletes the newest message of a partition, so that a new consumer group can read the current state of every key. The queue must be ordered."),
         setting("deadLetterRetentionSeconds", "Keep dead letters for", seconds("forever"), |o| o.dead_letter_retention_seconds.into(),
             "Dead letters are deleted this long after they failed, even if retention is off."),
         setting("groupExpirySeconds", "Keep unused groups for", seconds("forever"), |o| o.group_expiry_seconds.into(),
@@ -297,7 +299,9 @@ pub fn indirect_losses(old: &QueueOptions, new: &QueueOptions) -> impl Iterator<
         let age = duration(new.dedup_window_seconds.into());
         format!("forget transaction ids after {age}, so that a push that repeats an older one is stored again")
     });
-    dropped.into_iter().chain(forgotten)
+    let released = (old.keep_last_message && !new.keep_last_message && deletion_ages(new) != [None; 3])
+        .then(|| "delete the last message of each partition too, once it has expired".to_owned());
+    dropped.into_iter().chain(forgotten).chain(released)
 }
 
 /// Lists the options that differ from their defaults, followed by the others in a collapsed section.

@@ -75,6 +75,7 @@ const STORED_OPTIONS: Schema = component(
             INTEGER,
             "Delete messages older than this, even without `retentionEnabled`; default 0 (never)",
         ),
+        optional("keepLastMessage", BOOLEAN, "Exempt each partition's newest message from retention; default false"),
         optional("deadLetterRetentionSeconds", INTEGER, "Delete dead letters older than this; default 0 (never)"),
         optional("groupExpirySeconds", INTEGER, "Delete consumer groups unused for this long; default 0 (never)"),
         optional("maxStoredBytes", INTEGER, "Refuse pushes while the queue stores this much; default 0 (no limit)"),

@@ -91,6 +91,8 @@ pub struct QueueOptions {
     pub completed_retention_seconds: i32,
     /// The age at which messages are deleted, even if `retention_enabled` is false.
     pub max_wait_time_seconds: i32,
+    /// Whether retention spares the newest segment of each partition that has a message for all groups.
+    pub keep_last_message: bool,
     /// The time after which dead letters are deleted, or 0 to keep them.
     pub dead_letter_retention_seconds: i32,
     /// The time after which an unused consumer group is deleted, or 0 to keep it.
@@ -178,6 +180,7 @@ impl Default for QueueOptions {
             retention_seconds: 0,
             completed_retention_seconds: 0,
             max_wait_time_seconds: 0,
+            keep_last_message: false,
             dead_letter_retention_seconds: 0,
             group_expiry_seconds: 0,
             max_stored_bytes: 0,
@@ -248,7 +251,7 @@ macro_rules! select_queues {
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
             "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, profile, ",
-            "dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, ",
+            "dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, keep_last_message, ",
             "max_concurrency_per_partition, max_rate_per_partition, declared_lease_time, declared_retry_limit, ",
             "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
@@ -400,6 +403,7 @@ async fn write_options(
         .bind(o.retention_seconds)
         .bind(o.completed_retention_seconds)
         .bind(o.max_wait_time_seconds)
+        .bind(o.keep_last_message)
         .bind(o.dead_letter_retention_seconds)
         .bind(o.group_expiry_seconds)
         .bind(o.max_stored_bytes)

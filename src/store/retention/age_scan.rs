@@ -32,7 +32,7 @@ pub struct ScannedList {
     pub left: Option<f64>,
 }
 
-/// A partition, and whether it holds any segments or transaction id hashes for retention to delete.
+/// A partition, and whether it holds any segments or transaction id hashes that can expire.
 #[derive(Clone, Copy, Debug)]
 pub struct ScannedPartition {
     pub id: PartitionId,

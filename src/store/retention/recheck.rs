@@ -3,7 +3,7 @@
 //! Retention schedules its checks from the column `oldest_at` of `queen.log_age_lists`. To postpone a partition with
 //! unconsumed messages, it stores a later time there, which depends on the queue's options. When the options change, a
 //! trigger adds the queue to `queen.retention_rechecks`. This module then resets `oldest_at` to the time of the oldest
-//! segment.
+//! segment. If `keepLastMessage` was turned off, it first lists the partitions that the option had kept.
 
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
@@ -13,10 +13,12 @@ impl Store {
     /// Reschedules the retention checks of one queue whose options have changed. One call handles about
     /// `partitions_max` partitions. Returns `false` if no queue needs this.
     pub async fn recheck_ages(&self, partitions_max: i64) -> StoreResult<bool> {
-        sqlx::query_scalar(sql_file!("recheck"))
-            .bind(partitions_max)
-            .fetch_one(&self.claims)
-            .timed("finding due work")
-            .await
+        for sql in [sql_file!("recheck"), sql_file!("release_kept")] {
+            let page = sqlx::query_scalar::<_, bool>(sql).bind(partitions_max);
+            if page.fetch_one(&self.claims).timed("finding due work").await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

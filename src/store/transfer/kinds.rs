@@ -112,6 +112,8 @@ pub(super) const DECLARED_LEASE: Field =
 /// This is null unless a user has set the queue's retry limit to its default. Any other value counts as set anyway.
 pub(super) const DECLARED_RETRIES: Field =
     ("retryLimitDeclared", "nullif(t.declared_retry_limit = 3 AND t.retry_limit = 3, false)", "bool");
+/// This is null unless the option is on.
+pub(super) const KEEP_LAST: Field = ("keepLastMessage", "nullif(t.keep_last_message, false)", "bool");
 /// These are null unless the cursor has a held job.
 pub(super) const HELD_JOB: [Field; 2] =
     [("heldOffset", "t.held_offset", "bigint"), ("pausedByCrashes", "nullif(t.has_crash_pause, false)", "bool")];
@@ -176,6 +178,7 @@ pub static QUEUE: Kind = Kind {
         INITIAL_OFFSET,
         DECLARED_LEASE,
         DECLARED_RETRIES,
+        KEEP_LAST,
     ],
     // Files from earlier releases lack these fields.
     columns: &[
@@ -185,6 +188,7 @@ pub static QUEUE: Kind = Kind {
         ("max_messages_per_second", "coalesce(r.\"maxMessagesPerSecond\", 0)"),
         ("dead_letter_retention_seconds", "coalesce(r.\"deadLetterRetentionSeconds\", 0)"),
         ("group_expiry_seconds", "coalesce(r.\"groupExpirySeconds\", 0)"),
+        ("keep_last_message", "r.\"keepLastMessage\" IS TRUE"),
         ("max_stored_bytes", "coalesce(r.\"maxStoredBytes\", 0)"),
         ("max_concurrency_per_partition", "coalesce(r.\"maxConcurrencyPerPartition\", 0)"),
         ("max_rate_per_partition", "coalesce(r.\"maxRatePerPartition\", 0)"),

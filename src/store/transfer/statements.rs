@@ -7,8 +7,8 @@
 use super::digests::{BUCKETS, Filter};
 use super::kinds::{
     CURSOR, DEAD_LETTER, DECLARED_LEASE, DECLARED_RETRIES, DELIVERY, ERROR_OFFSET, Field, GROUP_REPLAY, HELD_JOB,
-    HIDDEN_FROM, INITIAL_OFFSET, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT, PAUSED_UNTIL, Parent, QUEUE,
-    STREAM_STATE, TIME,
+    HIDDEN_FROM, INITIAL_OFFSET, KEEP_LAST, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT, PAUSED_UNTIL,
+    Parent, QUEUE, STREAM_STATE, TIME,
 };
 
 /// A `FROM` item `q` with the queues of tenant `$1`, or only the queue named `$2`. Its column `group_names` maps group
@@ -130,7 +130,7 @@ impl Kind {
         // A queue's initial offset and declared options count where they are set. A job becomes held with its retries or its pause.
         rest.retain(|field| {
             !LINEAGE.contains(field)
-                && ![INITIAL_OFFSET, PAUSE_SET_AT, DECLARED_LEASE, DECLARED_RETRIES].contains(field)
+                && ![INITIAL_OFFSET, PAUSE_SET_AT, DECLARED_LEASE, DECLARED_RETRIES, KEEP_LAST].contains(field)
                 && !HELD_JOB.contains(field)
         });
         rest.retain(|field| *field != HIDDEN_FROM);
@@ -145,7 +145,7 @@ impl Kind {
                 let limits = joined(PARTITION_LIMITS.iter().map(|(_, value, _)| (*value).to_owned()));
                 format!(
                     " # CASE WHEN num_nonnulls({limits}) > 0 THEN {} ELSE 0 END # t.initial_offset \
-                     # (({} IS TRUE)::int::bigint << 62) # (({} IS TRUE)::int::bigint << 61)",
+                     # (({} IS TRUE)::int::bigint << 62) # (({} IS TRUE)::int::bigint << 61) # (t.keep_last_message::int::bigint << 60)",
                     hash(&PARTITION_LIMITS),
                     DECLARED_LEASE.1,
                     DECLARED_RETRIES.1

@@ -58,6 +58,9 @@ pub fn echo(queue: &Queue) -> Map<String, Value> {
     if o.max_stored_bytes > 0 {
         put("maxStoredBytes", o.max_stored_bytes.into());
     }
+    if o.keep_last_message {
+        put("keepLastMessage", true.into());
+    }
     if !o.ordered {
         put("ordered", false.into());
     }

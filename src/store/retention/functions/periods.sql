@@ -22,3 +22,7 @@ CREATE OR REPLACE FUNCTION queen.list_period(q queen.queues, kind int) RETURNS f
 RETURN CASE kind WHEN 0 THEN least(queen.retention_period(q), queen.completed_period(q), queen.max_wait_period(q))
     ELSE greatest(q.dedup_window_seconds, q.completed_retention_seconds, 900) END;
 GRANT EXECUTE ON FUNCTION queen.list_period TO PUBLIC;
+
+-- Whether `keepLastMessage` applies. Release 0.8.0 can make a queue unordered without turning it off.
+CREATE OR REPLACE FUNCTION queen.keeps_last(q queen.queues) RETURNS boolean LANGUAGE sql IMMUTABLE RETURN q.keep_last_message AND q.ordered;
+GRANT EXECUTE ON FUNCTION queen.keeps_last TO PUBLIC;

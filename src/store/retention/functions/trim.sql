@@ -65,7 +65,7 @@ BEGIN
         RETURN QUERY SELECT partition, NOT has_segments FROM (
             SELECT array_agg(u.id) AS ids, array_agg(u.low) AS lows, array_agg(u.high) AS highs
             FROM unnest(ids, starts, ends) AS u (id, low, high), queen.partition_by_id(u.id) p
-            WHERE (SELECT NOT (q.keep_last_message AND q.ordered) FROM queen.queues q WHERE q.id = p.queue_id)) v,
+            WHERE (SELECT NOT queen.keeps_last(q) FROM queen.queues q WHERE q.id = p.queue_id)) v,
             queen.trim_log(v.ids, NULL, v.lows, v.highs, NULL, NULL, NULL);
     END IF;
 END $$;

@@ -9,7 +9,7 @@ CREATE OR REPLACE FUNCTION queen.retention_rules(queue int, kind int)
 RETURNS TABLE (id int, is_fenced boolean, keeps_last boolean, period float8, due_before timestamptz, completed_before timestamptz,
     aged_before timestamptz, waited_before timestamptz, deduplicated_from timestamptz, misdated_before timestamptz, groups int[],
     test_group int, has_plain_groups boolean) LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN NOT q.fenced THEN q.id END, q.fenced, q.keep_last_message AND q.ordered, queen.list_period(q, kind),
+    SELECT CASE WHEN NOT q.fenced THEN q.id END, q.fenced, queen.keeps_last(q), queen.list_period(q, kind),
         now() - make_interval(secs => queen.list_period(q, kind)), now() - make_interval(secs => queen.completed_period(q)),
         now() - make_interval(secs => queen.retention_period(q)), now() - make_interval(secs => queen.max_wait_period(q)),
         now() - make_interval(secs => q.dedup_window_seconds), (SELECT queen.misdated_before(now())),
