@@ -257,7 +257,7 @@ impl Retention {
         let failures = &progress.failures[what as usize];
         loop {
             let paused = failures.lock().paused();
-            let mut queues = self.store.due_queues(what, QUEUES_MAX + paused.len() as i64).await?;
+            let mut queues = self.store.queues_to_sweep(what, QUEUES_MAX + paused.len() as i64).await?;
             if what == Aged::Segments {
                 let lag = queues.iter().map(|due| due.overdue).max().unwrap_or_default();
                 gauge!(names::RETENTION_LAG).set(lag.as_secs_f64());

@@ -122,7 +122,7 @@ const DUE_QUEUES: &str = "SELECT queue_id, (extract(epoch FROM check_at) * 10000
 
 impl Store {
     /// Finds the queues that may hold expired data of this kind, most overdue first.
-    pub async fn due_queues(&self, what: Aged, queues_max: i64) -> StoreResult<Vec<DueQueue>> {
+    pub async fn queues_to_sweep(&self, what: Aged, queues_max: i64) -> StoreResult<Vec<DueQueue>> {
         let rows = sqlx::query(DUE_QUEUES)
             .bind(what.kind())
             .bind(queues_max)
@@ -137,7 +137,7 @@ impl Store {
         rows.iter().map(due).collect::<Result<_, _>>().during("finding due work")
     }
 
-    /// Schedules each queue's next retention check, unless the queue's options have changed since `due_queues` returned
+    /// Schedules each queue's next retention check, unless the queue's options have changed since `queues_to_sweep` returned
     /// it. If nothing is left to delete, the check is at least `interval` away, or 2 seconds with `maxWaitTimeSeconds`.
     ///
     /// The queues in `gathering` are checked only once a list has been due for `gathering_time`, so that their next step is

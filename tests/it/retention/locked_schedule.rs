@@ -34,14 +34,14 @@ async fn lock_one_row(db: &Database) -> Transaction<'static, Postgres> {
 async fn a_locked_queue_stays_due_and_the_others_are_rescheduled() {
     let db = queues_with_old_messages().await;
     let store = db.store().await;
-    let due = store.due_queues(Aged::Segments, 100).await.unwrap();
+    let due = store.queues_to_sweep(Aged::Segments, 100).await.unwrap();
     assert_eq!(due.len(), QUEUES);
     let holder = lock_one_row(&db).await;
     store.reschedule_queues(Aged::Segments, &due, Duration::from_secs(60), (&[], Duration::ZERO)).await.unwrap();
-    assert_eq!(store.due_queues(Aged::Segments, 100).await.unwrap().len(), 1);
+    assert_eq!(store.queues_to_sweep(Aged::Segments, 100).await.unwrap().len(), 1);
     holder.rollback().await.unwrap();
     store.reschedule_queues(Aged::Segments, &due, Duration::from_secs(60), (&[], Duration::ZERO)).await.unwrap();
-    assert_eq!(store.due_queues(Aged::Segments, 100).await.unwrap(), []);
+    assert_eq!(store.queues_to_sweep(Aged::Segments, 100).await.unwrap(), []);
     store.close().await;
 }
 
@@ -55,8 +55,8 @@ async fn missing_partitions_are_listed_without_waiting_for_a_locked_queue() {
     let store = db.store().await;
     let holder = lock_one_row(&db).await;
     assert_eq!(store.list_missing(&missing, Utc::now()).await.unwrap(), 2 * QUEUES as u64);
-    assert_eq!(store.due_queues(Aged::Segments, 100).await.unwrap().len(), QUEUES - 1);
-    assert_eq!(store.due_queues(Aged::Hashes, 100).await.unwrap().len(), QUEUES);
+    assert_eq!(store.queues_to_sweep(Aged::Segments, 100).await.unwrap().len(), QUEUES - 1);
+    assert_eq!(store.queues_to_sweep(Aged::Hashes, 100).await.unwrap().len(), QUEUES);
     holder.rollback().await.unwrap();
     store.close().await;
 }
