@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use uuid::Uuid;
 
 use crate::ids::{LeaseId, LeaseScope, PartitionId, QueueId, TenantId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::statement::sql_file;
-use crate::store::{Store, newest};
 
 #[derive(Clone, Debug)]
 pub struct LeaseHolder {
@@ -19,11 +19,9 @@ pub struct LeaseHolder {
 impl Store {
     /// Returns the queue of each of these partitions that exists.
     pub async fn queues_of_partitions(&self, partitions: &[PartitionId]) -> StoreResult<HashMap<PartitionId, QueueId>> {
-        let rows: Vec<(i64, i32)> = sqlx::query_as(concat!(
-            "SELECT p.id, p.queue_id FROM unnest($1::bigint[]) AS u (id) CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
-            newest!("id", "u.id"),
-            ") p",
-        ))
+        let rows: Vec<(i64, i32)> = sqlx::query_as(
+            "SELECT p.id, p.queue_id FROM unnest($1::bigint[]) AS u (id), queen.partition_by_id(u.id) p",
+        )
         .bind(partitions.iter().map(|id| id.0).collect::<Vec<_>>())
         .fetch_all(&self.pool)
         .timed("finding a partition")
