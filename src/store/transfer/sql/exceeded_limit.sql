@@ -19,7 +19,8 @@ FROM (SELECT) t LEFT JOIN queen.tenant_limits l ON l.tenant = $2 LEFT JOIN queen
       UNION SELECT queue FROM queen.staged_timers WHERE tenant = $2 AND deliver_at IS NOT NULL) names)
     WHEN what = 'stored bytes' THEN (SELECT coalesce(sum(s.bytes), 0)::bigint FROM queen.queues q,
         LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p,
-        LATERAL (SELECT sum(octet_length(frames)) AS bytes FROM queen.log_segments WHERE partition_id = p.id) s WHERE q.tenant = $2)
+        LATERAL (SELECT queen.stored_bytes(sum(octet_length(frames)), count(*), least(count(*), 1)) AS bytes
+          FROM queen.log_segments WHERE partition_id = p.id) s WHERE q.tenant = $2)
       + (SELECT coalesce(sum(s.bytes), 0)::bigint FROM queen.stream_queries q,
         LATERAL (SELECT sum(bytes) AS bytes FROM queen.stream_shards WHERE queen.index_key(state_id) = q.state_id) s WHERE q.tenant = $2)
       + (SELECT coalesce(sum(octet_length(payload)), 0) FROM queen.staged_messages WHERE tenant = $2)
