@@ -25,12 +25,24 @@ macro_rules! sql_file {
 }
 pub(super) use sql_file;
 
-/// Removes comments and redundant whitespace. It does not parse SQL, so string literals must not contain `--`, repeated
-/// spaces, or a space next to a parenthesis.
+/// Removes the comments and redundant whitespace outside of string literals.
 pub(super) fn compact(sql: &str) -> String {
-    let code = sql.lines().map(|line| line.split_once("--").map_or(line, |(code, _)| code));
-    let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
-    words.join(" ").replace("( ", "(").replace(" )", ")")
+    let (mut text, mut chars) = (String::new(), sql.chars().peekable());
+    let (mut is_quoted, mut has_gap) = (false, false);
+    while let Some(next) = chars.next() {
+        if !is_quoted && next == '-' && chars.peek() == Some(&'-') {
+            has_gap = chars.any(|skipped| skipped == '\n');
+        } else if !is_quoted && next.is_whitespace() {
+            has_gap = true;
+        } else {
+            if std::mem::take(&mut has_gap) && next != ')' && !text.is_empty() && !text.ends_with('(') {
+                text.push(' ');
+            }
+            text.push(next);
+            is_quoted ^= next == '\'';
+        }
+    }
+    text
 }
 
 /// Evaluates the lines `\if :name`, `\else` and `\endif` as psql would with these variables. Any other directive stays in

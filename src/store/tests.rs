@@ -42,6 +42,7 @@ fn compacting_removes_comments_and_indentation() {
         compact("-- It's $1.\nWITH a AS (\n  SELECT 1 - -1 -- two\n) TABLE a\n"),
         "WITH a AS (SELECT 1 - -1) TABLE a"
     );
+    assert_eq!(compact("SELECT  'it''s  ( --force )' -- isn't\n AS a"), "SELECT 'it''s  ( --force )' AS a");
 }
 
 #[test]
