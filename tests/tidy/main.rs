@@ -1,10 +1,12 @@
 //! Checks the structure of the source code. Each rule returns the violations in one file, and has a test with examples that it must
-//! reject. `duties.rs` checks what new code must also do elsewhere, `imports.rs` the order of modules, and `waits.rs` how tests wait.
+//! reject. `duties.rs` checks what new code must also do elsewhere, `imports.rs` the order of modules,
+//! `statements.rs` how SQL is written, and `waits.rs` how tests wait.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod duties;
 mod imports;
+mod statements;
 mod waits;
 
 use std::path::{Path, PathBuf};
