@@ -10,7 +10,7 @@ LANGUAGE sql STABLE AS $$
     SELECT j.*, coalesce(j.due_at <= statement_timestamp(), j.state <> 'waiting')
     FROM (SELECT c.*, w.leased_until, w.delayed_until, greatest(committed + 1, stored_from) AS first, coalesce(batch_end, attempt_end) AS last,
                  queen.error_offset(last_error) AS failed
-          FROM queen.log_consumers c, queen.cursor_wait(c, true, statement_timestamp()) w
+          FROM queen.log_consumers c, queen.cursor_wait(c, queen.keeps_delay(reader, not_before), statement_timestamp()) w
           WHERE partition_id = part AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c
     CROSS JOIN LATERAL (
         -- The stored due time of a message that was held back says nothing about its delivery.
@@ -26,7 +26,8 @@ LANGUAGE sql STABLE AS $$
          ORDER BY log_offset)
         UNION ALL
         SELECT o, coalesce(c.attempts, 0), CASE WHEN is_failed THEN c.batch_retry_count ELSE 0 END, c.worker_id,
-            coalesce(c.lease_expires_at, c.not_before), CASE WHEN o = c.failed THEN c.last_error END,
+            coalesce(c.lease_expires_at, CASE WHEN queen.keeps_delay(reader, c.not_before) THEN c.not_before END),
+            CASE WHEN o = c.failed THEN c.last_error END,
             CASE WHEN c.leased_until IS NOT NULL THEN 'running'
                  WHEN is_failed AND (c.batch_retry_count > 0 OR o = c.failed OR c.worker_id IS NOT NULL OR c.delayed_until IS NOT NULL)
                  THEN 'retrying' ELSE 'pending' END

@@ -47,3 +47,11 @@ CREATE OR REPLACE FUNCTION queen.held_job(c queen.log_consumers) RETURNS bigint 
     SELECT CASE WHEN c.held_offset > c.committed AND (c.batch_retry_count > 0 OR queen.has_crash_pause(c)) THEN c.held_offset END
 $$;
 GRANT EXECUTE ON FUNCTION queen.held_job TO PUBLIC;
+
+-- Returns `is_ordered` for a caller of cursor_wait that has not read the queue. It matters only for a cursor with a retry delay, so other
+-- cursors cost no lookup.
+CREATE OR REPLACE FUNCTION queen.keeps_delay(reader int, not_before timestamptz) RETURNS boolean LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    RETURN (SELECT ordered FROM queen.queues WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader));
+END $$;
+GRANT EXECUTE ON FUNCTION queen.keeps_delay TO PUBLIC;

@@ -99,7 +99,8 @@ LANGUAGE sql STABLE AS $$
         CASE WHEN c.committed IS NULL THEN 0 WHEN c.handed_out IS NULL THEN c.consumed
             ELSE c.consumed + c.handed_out - c.committed - (c.deliveries).unfinished END,
         c.handed_out, c.next_due, c.handed_out - (c.deliveries).unfinished, (c.deliveries).leased, (c.deliveries).leases, c.batch_end, c.worker_id,
-        c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at), coalesce(c.not_before, (c.deliveries).retry_at),
+        c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at),
+        coalesce(CASE WHEN queen.keeps_delay(g.id, c.not_before) THEN c.not_before END, (c.deliveries).retry_at),
         CASE WHEN c.attempt_start > c.committed AND c.not_before IS NULL
             THEN c.attempts - c.batch_retry_count - coalesce(c.excused_attempts, 0) ELSE (c.deliveries).uncharged END,
         c.running, c.rate_at, c.reason, c.until, c.leased_until, c.is_paused IS TRUE, c.pause_ends_at, c.last_paused_at
@@ -107,7 +108,7 @@ LANGUAGE sql STABLE AS $$
         -- count_deliveries is strict, so it reads nothing without `counts`.
         SELECT c.*, w.*, queen.consumed(c), queen.count_deliveries(partition_id, group_id, greatest(committed, log_start - 1), handed_out,
             CASE WHEN counts THEN next_due END) AS deliveries
-        FROM queen.log_consumers c, queen.cursor_wait(c, true, statement_timestamp()) w
+        FROM queen.log_consumers c, queen.cursor_wait(c, queen.keeps_delay(group_id, not_before), statement_timestamp()) w
         WHERE partition_id = part AND group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) c ON true
     WHERE g.mode IS NOT NULL OR c.committed IS NOT NULL
 $$;

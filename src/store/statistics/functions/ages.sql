@@ -55,7 +55,7 @@ LANGUAGE sql STABLE AS $$
         CASE WHEN rate > 0 THEN queen.next_token_at(k.rate_at, rate) END AS token_at,
         w.leased_until IS NOT NULL AND k.handed_out IS NULL AS is_leased,
         w.delayed_until IS NOT NULL AND coalesce(k.attempts, 1) > k.batch_retry_count + coalesce(k.excused_attempts, 0) AS is_postponed
-      FROM queen.cursor_wait(k, true, statement_timestamp()) w OFFSET 0) c
+      FROM queen.cursor_wait(k, is_ordered, statement_timestamp()) w OFFSET 0) c
     CROSS JOIN queen.position_lag(x.id, reader, c.committed, p.last_offset - x.lag, c.handed_out, k.next_due, p.log_start, p.last_offset) s
     -- A partition at its limit can deliver again briefly after each ack or new token, which must not make its old backlog overdue. `is_paced`
     -- therefore includes a partition that has recently run out of tokens, and `free_slots` is set for one that has recently delivered.

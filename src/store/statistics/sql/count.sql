@@ -62,7 +62,7 @@ CROSS JOIN LATERAL (
         THEN c.attempts - c.batch_retry_count - coalesce(c.excused_attempts, 0) END AS uncharged,
       CASE WHEN c.held_offset > c.committed THEN c.batch_retry_count + 2 END AS held_rank,
       queen.consumed(p.stored) + coalesce(c.handed_out - c.committed, 0) AS consumed
-    FROM (SELECT * FROM sources OFFSET 0) p, LATERAL (SELECT (p.stored).*) c, queen.cursor_wait(p.stored, true, statement_timestamp()) w OFFSET 0),
+    FROM (SELECT * FROM sources OFFSET 0) p, LATERAL (SELECT (p.stored).*) c, queen.cursor_wait(p.stored, q.ordered, statement_timestamp()) w OFFSET 0),
   backlogs AS NOT MATERIALIZED (
     SELECT c.*, d.jobs, d.retry_at, d.next_at, d.due_at, d.due, d.lease_ids,
       d.waiting - (d.first_waiting = d.first)::int AS waiting_jobs, d.first_waiting, coalesce(c.uncharged, d.uncharged) AS deliveries,
