@@ -21,8 +21,8 @@ busy AS MATERIALIZED (SELECT a.name, a.tenant, a.namespace, a.task, h.name AS qu
       LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = q.id AND name = a.name OFFSET 0) reader
     WHERE CASE WHEN q.partitions > 1000 THEN q.pending > q.leases AND q.leases > 0 ELSE (
       SELECT bool_or(s.created_at <= statement_timestamp() - make_interval(secs => q.delayed_processing)
-          AND NOT queen.is_at_limit(q.options, p.id, reader.id, c.running, c.rate_at) AND NOT c.is_paused
-          AND (c.leased_until IS NOT NULL AND c.batch_end >= p.last_offset) IS NOT TRUE)
+          AND NOT queen.is_at_limit(q.options, p.id, reader.id, c.running, c.rate_at)
+          AND (c.wait_reason IS NULL OR c.wait_reason = 'leased' AND c.batch_end < p.last_offset))
         AND bool_or(c.leased_until IS NOT NULL OR c.leased_messages > 0
           OR c.lease_acquired_at > statement_timestamp() - interval '10 seconds')
       FROM (SELECT * FROM queen.log_partitions WHERE queue_id = q.id LIMIT 1000) p,

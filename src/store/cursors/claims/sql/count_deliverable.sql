@@ -36,4 +36,4 @@ CROSS JOIN LATERAL (
   UNION ALL SELECT count(*), NULL FROM (SELECT FROM queen.deliveries
     WHERE c.handed_out IS NOT NULL AND queen.index_key(partition_id) = c.partition_id AND queen.index_key(group_id) = c.group_id
       AND queen.index_key(due_at) BETWEEN coalesce(x.due_from, c.next_due) AND statement_timestamp() LIMIT $3) due) m
-WHERE c.leased_until IS NULL
+WHERE c.wait_reason IS NULL
