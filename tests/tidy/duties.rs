@@ -25,7 +25,7 @@ const UNREPAIRED_TIMES: &str = "
     imports:changed_at import_parts:stored_at import_staged:deliver_at,delayed_at tenant_arrivals:arrived_at
     stats:oldest_pending_at,last_write_at,computed_at,check_at,deliverable_since
     group_stats:counted_at,delivered_at,oldest_at,deliverable_at,waiting_at,waiting_job_at,released_at
-    censuses:due_at,counted_at,full_pass_at,reuse_until,reuse_after problems:since unread_expiries:first_at,last_at
+    censuses:due_at,counted_at,full_pass_at,reuse_until,reuse_after,rests_until problems:since unread_expiries:first_at,last_at
     queue_minutes:bucket group_minutes:bucket lag_minutes:bucket broker_minutes:bucket traces:created_at
     trace_names:created_at trace_totals:last_seen message_events:at,expires_at migrations:installed_on
     meta:created_at";

@@ -4,6 +4,9 @@
 //! `queen.censuses`, like that of a scan (`messages/scan_marks.rs`). While its `basis` holds, and until `full_pass_at`, the
 //! candidates are only the `unfinished` partitions and those that were written at or after the `horizon`.
 //!
+//! The survey reads every partition, however few were written. A very wide queue that is busy therefore *rests* between its
+//! censuses, so that one read serves more changes. A mostly idle one does not, so its few changes show promptly.
+//!
 //! An outage can leave millions of dead letters. A costly count of them is reused until `reuse_until`, and new ones are added to
 //! it. Waiting jobs are always counted, because they belong to the lag.
 
@@ -13,7 +16,10 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::query::QueryAs;
 use sqlx::types::Json;
+use sqlx::{FromRow, Postgres};
 
 use super::schedule::{Due, SMALL_COST_MAX};
 use crate::ids::QueueId;
@@ -43,6 +49,10 @@ const LEASED_INTERVALS: u32 = 3;
 /// A mark holds for this long, or for this long per pair. That is the schedule of full ready scans.
 const MARK_LIFE_MIN: Duration = Duration::from_mins(5);
 const MARK_MICROS_PER_PAIR: u64 = 1_400;
+/// A queue rests for one interval for each this many written partitions, and for each this many in all, whichever is less.
+const WRITTEN_PER_REST: i64 = 15_000;
+const PARTITIONS_PER_REST: i64 = 300_000;
+const REST_INTERVALS_MAX: i64 = 3;
 
 static COUNT_BY_LOOKUPS: LazyLock<String> = LazyLock::new(|| count_statement(false));
 static COUNT_BY_JOIN: LazyLock<String> = LazyLock::new(|| count_statement(true));
@@ -94,6 +104,12 @@ pub struct Survey {
     groups: i64,
     #[serde(skip)]
     pairs: i64,
+    /// The number of partitions that were written since the mark.
+    #[serde(skip)]
+    written: i64,
+    /// The activity of each group in the partitions that the sieve has read.
+    #[serde(skip)]
+    finished: Option<Value>,
     /// `None` if they are so many that a join of the whole tables is faster.
     #[serde(skip)]
     candidates: Option<Vec<i64>>,
@@ -149,6 +165,9 @@ pub struct Census {
     cost: i64,
     #[serde(serialize_with = "time")]
     due_at: Option<DateTime<Utc>>,
+    /// The queue is not counted before this time, even if it is due.
+    #[serde(serialize_with = "time")]
+    rests_until: Option<DateTime<Utc>>,
 }
 
 impl Census {
@@ -180,13 +199,19 @@ impl Census {
             // The sweep visits small queues instead.
             survey.full_pass_at.filter(|_| cost > SMALL_COST_MAX),
         ];
-        Census { survey, backlog, spent, cost, due_at: times.into_iter().flatten().min() }
+        let rests_until = rest_time(interval, survey.written, survey.partitions).and_then(after);
+        Census { survey, backlog, spent, cost, due_at: times.into_iter().flatten().min(), rests_until }
     }
 }
 
 fn time<S: Serializer>(at: &(impl Into<Option<DateTime<Utc>>> + Copy), serializer: S) -> Result<S::Ok, S::Error> {
     let at: Option<DateTime<Utc>> = (*at).into();
     at.map(|at| at.to_rfc3339()).serialize(serializer)
+}
+
+fn rest_time(interval: Duration, written: i64, partitions: i64) -> Option<Duration> {
+    let intervals = (written / WRITTEN_PER_REST).min(partitions / PARTITIONS_PER_REST).min(REST_INTERVALS_MAX);
+    u32::try_from(intervals).ok().filter(|intervals| *intervals > 1).map(|intervals| interval.saturating_mul(intervals))
 }
 
 fn reuse_time(interval: Duration, rows: i64) -> Duration {
@@ -205,8 +230,9 @@ impl Store {
         };
         let query = sqlx::query_as(sql_file!("survey")).bind(queues.iter().map(|due| due.queue.0).collect::<Vec<_>>());
         let query = query.bind(partitions_max.saturating_add(1)).bind(are_small).bind(self.has_old_versions());
-        let mut surveys: Vec<Survey> =
-            query.bind(rules.pass != Pass::Full).fetch_all(&self.pool).timed("summing queues").await?;
+        let query = query.bind(rules.pass != Pass::Full).bind(cost_max);
+        let expected_cost = queues.iter().map(|due| due.cost).max().unwrap_or(0);
+        let mut surveys: Vec<Survey> = self.fetch_at_cost(query, expected_cost, "summing queues").await?;
         let is_outgrown =
             |survey: &mut Survey| survey.partitions > partitions_max || survey.cost(survey.pairs) > cost_max;
         let outgrown = surveys.extract_if(.., is_outgrown);
@@ -214,7 +240,6 @@ impl Store {
         if surveys.is_empty() {
             return Ok((Vec::new(), outgrown));
         }
-        let expected_cost = queues.iter().map(|due| due.cost).max().unwrap_or(0);
         let mut backlogs = self.count_backlogs(&mut surveys, rules, expected_cost, are_small).await?;
         let censuses = surveys.into_iter().filter_map(|survey| {
             let found = backlogs.iter().position(|backlog| backlog.queue_id == survey.queue.0)?;
@@ -230,7 +255,6 @@ impl Store {
         expected_cost: i64,
         are_small: bool,
     ) -> StoreResult<Vec<Backlog>> {
-        const DURING: &str = "summing a queue";
         let (mut candidates, mut queues, mut sql) = (Vec::new(), Vec::<Value>::new(), &COUNT_BY_LOOKUPS);
         for survey in surveys.iter_mut() {
             let first = candidates.len() + 1;
@@ -241,6 +265,7 @@ impl Store {
             queues.push(json!({
                 "queue_id": survey.queue.0, "partitions": survey.partitions, "appended": survey.appended,
                 "is_incremental": survey.full_pass_at.is_some(), "first": first, "last": candidates.len(),
+                "finished": survey.finished.take(),
             }));
         }
         let query = sqlx::query_as(sql.as_str())
@@ -250,15 +275,26 @@ impl Store {
             .bind(rules.pass == Pass::Routine)
             .bind(if are_small || rules.pass == Pass::Live { 0 } else { UNFINISHED_MAX })
             .bind((rules.pass != Pass::Live).then_some(REUSED_ROWS_MIN));
-        if expected_cost.max(surveys.iter().map(|survey| survey.pairs).sum()) <= LIGHT_COST_MAX {
-            return query.fetch_all(&self.pool).timed(DURING).await;
+        let cost = expected_cost.max(surveys.iter().map(|survey| survey.pairs).sum());
+        self.fetch_at_cost(query, cost, "summing a queue").await
+    }
+
+    /// Runs a statement of a census, with more time and memory if it is costly.
+    async fn fetch_at_cost<T: for<'r> FromRow<'r, PgRow> + Send + Unpin>(
+        &self,
+        query: QueryAs<'_, Postgres, T, PgArguments>,
+        cost: i64,
+        during: &'static str,
+    ) -> StoreResult<Vec<T>> {
+        if cost <= LIGHT_COST_MAX {
+            return query.fetch_all(&self.pool).timed(during).await;
         }
-        let mut tx = self.pool.begin().timed(DURING).await?;
-        tx.set_statement_timeout(HEAVY_TIMEOUT).timed(DURING).await?;
-        sqlx::query("SELECT set_config('work_mem', '64MB', true)").execute(&mut *tx).timed(DURING).await?;
-        let backlogs = query.fetch_all(&mut *tx).timed(DURING).await?;
-        tx.commit().timed(DURING).await?;
-        Ok(backlogs)
+        let mut tx = self.pool.begin().timed(during).await?;
+        tx.set_statement_timeout(HEAVY_TIMEOUT).timed(during).await?;
+        sqlx::query("SELECT set_config('work_mem', '64MB', true)").execute(&mut *tx).timed(during).await?;
+        let rows = query.fetch_all(&mut *tx).timed(during).await?;
+        tx.commit().timed(during).await?;
+        Ok(rows)
     }
 
     /// Saves the results of one call of [`Store::count_queues`].
@@ -273,5 +309,18 @@ impl Store {
     pub async fn count_dead_letters(&self, queue: QueueId) -> StoreResult<i64> {
         let query = sqlx::query_scalar("SELECT count(*) FROM queen.dead_letters WHERE queue_id = $1").bind(queue.0);
         query.fetch_one(&self.pool).timed("counting dead letters").await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_very_wide_and_busy_queue_rests() {
+        let rest =
+            |written, partitions| rest_time(Duration::from_secs(10), written, partitions).map(|rest| rest.as_secs());
+        assert_eq!([rest(10_000, 1_000_000), rest(100_000, 100_000)], [None, None]);
+        assert_eq!([rest(40_000, 1_000_000), rest(5_000_000, 10_000_000)], [Some(20), Some(30)]);
     }
 }

@@ -281,3 +281,67 @@ async fn a_held_job_is_listed_before_partitions_with_more_lag() {
     let first = "SELECT p.name::text FROM queen.group_stats, queen.log_partitions p WHERE p.id = slowest_partitions[1]";
     assert_eq!(sqlx::query_scalar::<_, String>(first).fetch_one(&broker.db.pool).await.unwrap(), "held");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_that_are_finished_again_are_not_counted_but_show_their_activity() {
+    // On a shared server, the transactions of other tests would make every partition count as written.
+    let server = tokio::task::block_in_place(|| Server::configured(""));
+    let db = Database::of(&server, "sieve").await;
+    let broker = Broker::tuned(&db.url, without_statistics).await;
+    broker.wait_until_booted().await;
+    broker.configure("q", json!({})).await;
+    add_idle_partitions(&db, 600).await;
+    broker.pop(&Pop::queue("q").group("g").all()).await;
+    let queue = QueueId(sqlx::query_scalar("SELECT id FROM queen.queues").fetch_one(&db.pool).await.unwrap());
+    // So would a transaction of the broker that began before they were created.
+    let is_settled =
+        "SELECT min(age(xmin)) > age(pg_snapshot_xmin(pg_current_snapshot())::xid) FROM queen.log_partitions";
+    eventually(PATIENCE, async || sqlx::query_scalar::<_, bool>(is_settled).fetch_one(&db.pool).await.unwrap()).await;
+    let store = db.store().await;
+    saved(&db, &store, count(&store, queue, 1_000).await).await;
+    store.close().await;
+
+    broker.push((1..=100).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect()).await;
+    let mut left = 100;
+    while left > 0 {
+        // An ack would clear the time of the delivery.
+        let pop = Pop::queue("q").group("g").batch(100).partitions(100).set("autoAck", true).wait_ms(20_000);
+        left -= broker.pop(&pop).await.messages.len();
+    }
+    broker.push_ids("q", "p200", ["unread"]).await;
+    broker.stop().await;
+
+    // Sessions report their reads when they end.
+    let mut session = db.pool.acquire().await.unwrap();
+    let mut lookups = async || {
+        let end = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+        sqlx::query(end).execute(&mut *session).await.unwrap();
+        let sql = "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'log_partitions_by_id'";
+        sqlx::query_scalar::<_, i64>(sql).fetch_one(&mut *session).await.unwrap()
+    };
+    let (before, store) = (lookups().await, db.store().await);
+    let census = census_of(&store, queue, 1_000, Pass::Routine).await;
+    assert!(census.survey.is_incremental);
+    saved(&db, &store, census).await;
+    store.close().await;
+    let added = lookups().await - before;
+    assert!((1..50).contains(&added), "{added} lookups");
+    let sql = "SELECT lag, has_consumed, delivered_at IS NOT NULL FROM queen.group_stats";
+    assert_eq!(sqlx::query_as::<_, (i64, bool, bool)>(sql).fetch_one(&mut *session).await.unwrap(), (1, true, true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_due_queue_waits_for_the_end_of_its_rest_unless_the_clock_went_back() {
+    let broker = TestBroker::cold(without_statistics).await;
+    broker.push_ids("q", "p", ["m"]).await;
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    let db = broker.stop_keeping_the_database().await;
+    let store = db.store().await;
+    for (counted, rests, due) in [(-1, 1, 0), (-2, -1, 1), (1, 2, 1)] {
+        let sql = "UPDATE queen.censuses SET due_at = now(), counted_at = now() + make_interval(hours => $1), \
+                   rests_until = now() + make_interval(hours => $2)";
+        sqlx::query(sql).bind(counted).bind(rests).execute(&db.pool).await.unwrap();
+        assert_eq!(store.due_queues_above(0).await.unwrap().due.len(), due, "{counted} {rests}");
+    }
+    store.close().await;
+}

@@ -1,7 +1,7 @@
 -- Counts the backlog of each queue and of its groups. Partitions, cursors and deliveries give every count. Ages need segments, which are read
 -- only for a sample of each group's partitions in each state, so an age is a lower bound if a state has more than 100.
 --
--- $1 jsonb     the queues: each has `queue_id`, `partitions`, `appended`, `is_incremental`, and its part of $2 from `first` to `last`
+-- $1 jsonb     the queues: each has `queue_id`, `partitions`, `appended`, `is_incremental`, `finished`, and its part of $2 from `first` to `last`
 -- $2 bigint[]  the candidate partitions. With `joins`, all partitions of the queue are candidates
 -- $3 int       the number of deliveries from which a message is stuck
 -- $4 bool      whether a costly count of dead letters may be reused
@@ -13,7 +13,7 @@ SELECT q.id AS queue_id, statement_timestamp() AS at, m.reuse_until, result.*,
        WHERE d.queue_id = s.queue_id AND d.failed_at > s.computed_at AND d.failed_at <= statement_timestamp() ORDER BY d.failed_at) newer)
      FROM queen.stats s WHERE s.queue_id = q.id AND m.reuse_until IS NOT NULL AND s.dead_letters - $6 >= 0),
     (SELECT count(*) FROM queen.dead_letters WHERE queue_id = q.id)) END AS dead_letters
-FROM jsonb_to_recordset($1) AS u (queue_id int, partitions bigint, appended bigint, is_incremental bool, first int, last int)
+FROM jsonb_to_recordset($1) AS u (queue_id int, partitions bigint, appended bigint, is_incremental bool, finished jsonb, first int, last int)
 CROSS JOIN LATERAL (
   SELECT id, ordered, lease_time, greatest(delayed_processing, 0) AS delay, max_concurrency_per_partition AS slots, max_rate_per_partition AS rate,
     (SELECT * FROM queen.unregistered_group(u.queue_id)) IS NOT NULL AS has_unregistered,
@@ -149,7 +149,8 @@ CROSS JOIN LATERAL (
       FROM queen.log_consumers c, queen.cursor_wait(c, true, statement_timestamp()) w
       WHERE group_id + 0 = ANY (ARRAY (SELECT id FROM groups)) GROUP BY group_id) c),
 \else
-  cursor_totals AS (SELECT NULL::jsonb AS by_group),
+  -- So has the survey's sieve.
+  cursor_totals AS (SELECT u.finished AS by_group),
 \endif
   sums AS MATERIALIZED (
     SELECT group_id, sum(partitions) AS pairs, sum(lagging) AS lagging, sum(stuck) AS stuck, sum(retrying) AS retrying, sum(lag) AS lag,
@@ -175,7 +176,7 @@ CROSS JOIN LATERAL (
       coalesce(s.deliverable, 0) AS deliverable, s.running, coalesce(s.paused_lag, 0) AS paused_lag,
       coalesce(s.leased_backlog, 0) AS leased_backlog, coalesce(s.waiting_jobs, 0) AS waiting_jobs,
       coalesce(l.leases, 0) AS leases, coalesce(l.holders, 0) AS holders, coalesce(l.slow_batch, 0) AS slow_batch,
-      coalesce(o.skipped, u.appended - s.lag - n.consumed) AS skipped, n.consumed > 0 OR o.has_consumed IS TRUE AS has_consumed,
+      coalesce(o.skipped, u.appended - s.lag - n.consumed) AS skipped, n.consumed > 0 OR (o.has_consumed OR c.has_consumed) IS TRUE AS has_consumed,
       (s.visible_at <= statement_timestamp() + make_interval(secs => greatest(q.lease_time, 60))) IS NOT TRUE AS is_put_off,
       greatest(s.delivered_at, c.delivered_at, o.delivered_at) AS delivered_at,
       s.oldest_at, s.deliverable_at, s.waiting_at, s.waiting_job_at, s.released_at,
@@ -187,7 +188,8 @@ CROSS JOIN LATERAL (
     FROM sums s
     LEFT JOIN LATERAL (SELECT * FROM queen.group_stats WHERE group_id = s.group_id AND u.is_incremental OFFSET 0) o ON true
     CROSS JOIN LATERAL jsonb_to_record((SELECT by_group FROM lease_totals) -> s.group_id::text) AS l (holders bigint, leases bigint, slow_batch bigint)
-    CROSS JOIN LATERAL jsonb_to_record((SELECT by_group FROM cursor_totals) -> s.group_id::text) AS c (consumed bigint, delivered_at timestamptz)
+    CROSS JOIN LATERAL jsonb_to_record((SELECT by_group FROM cursor_totals) -> s.group_id::text)
+      AS c (consumed bigint, has_consumed boolean, delivered_at timestamptz)
     CROSS JOIN LATERAL (SELECT coalesce(c.consumed, s.consumed, 0) - s.jobs AS consumed) n),
   worst AS MATERIALIZED (
     SELECT id, max(lag) AS lag, sum(running::int) AS running FROM pairs WHERE state IS NOT NULL GROUP BY id)

@@ -8,7 +8,8 @@ WITH counted AS MATERIALIZED (
   SELECT u.*, ($2::text[])[u.ordinality] AS groups, q.age FROM ROWS FROM (jsonb_to_recordset($1) AS (queue_id int, partitions bigint, appended bigint,
       evicted bigint, pending bigint, processing bigint, leases bigint, leased_partitions bigint, consumed bigint, dead_letters bigint,
       oldest_pending_at timestamptz, last_write_at timestamptz, at timestamptz,
-      changes bigint, edits bigint, cost bigint, due_at timestamptz, basis text, horizon bigint, full_pass_at timestamptz, reuse_until timestamptz))
+      changes bigint, edits bigint, cost bigint, due_at timestamptz, basis text, horizon bigint, full_pass_at timestamptz, reuse_until timestamptz,
+      rests_until timestamptz))
     WITH ORDINALITY u,
     LATERAL (SELECT greatest(date_part('epoch', u.at - created_at), 1) AS age FROM queen.queues WHERE id = u.queue_id AND NOT fenced LIMIT 1) q),
 saved AS (
@@ -41,10 +42,10 @@ saved_groups AS (
     full_partitions, lag, deliverable, running, paused_lag, leased_backlog, waiting_jobs, leases, holders, slow_batch, skipped, has_consumed,
     is_put_off, delivered_at, oldest_at, deliverable_at, waiting_at, waiting_job_at, released_at, oldest_job, oldest_paused, reusable,
     oldest_partitions, slowest_partitions) = ROW (excluded.*))
-INSERT INTO queen.censuses AS m (queue_id, changes, edits, cost, due_at, counted_at, basis, horizon, unfinished, full_pass_at, reuse_until)
-SELECT queue_id, changes, edits, cost, due_at, at, basis, horizon, $3, full_pass_at, reuse_until FROM newer ORDER BY queue_id
-ON CONFLICT (queue_id) DO UPDATE SET (cost, counted_at, basis, horizon, unfinished, full_pass_at)
-  = (excluded.cost, excluded.counted_at, excluded.basis, excluded.horizon, excluded.unfinished, excluded.full_pass_at),
+INSERT INTO queen.censuses AS m (queue_id, changes, edits, cost, due_at, counted_at, basis, horizon, unfinished, full_pass_at, reuse_until, rests_until)
+SELECT queue_id, changes, edits, cost, due_at, at, basis, horizon, $3, full_pass_at, reuse_until, rests_until FROM newer ORDER BY queue_id
+ON CONFLICT (queue_id) DO UPDATE SET (cost, counted_at, basis, horizon, unfinished, full_pass_at, rests_until)
+  = (excluded.cost, excluded.counted_at, excluded.basis, excluded.horizon, excluded.unfinished, excluded.full_pass_at, excluded.rests_until),
   is_deferred = false,
   -- Release 0.8.0 also reuses counts of jobs, which this result has replaced.
   (reuse_after, reused_jobs) = (NULL, NULL),
