@@ -345,3 +345,19 @@ async fn a_due_queue_waits_for_the_end_of_its_rest_unless_the_clock_went_back() 
     }
     store.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lag_knows_an_old_message_in_a_partition_with_a_small_lag_and_a_recent_write() {
+    let broker = TestBroker::tuned(Road::Fused, without_statistics).await;
+    broker.push_ids("q", "meter", ["old"]).await;
+    broker.db.age_queue("q", 500_000).await;
+    let item = |partition: String| json!({ "queue": "q", "partition": partition, "payload": 1 });
+    broker.push((0..150).map(|n| item(format!("once-{n}"))).collect()).await;
+    broker.push((0..450).map(|n| item(format!("busy-{}", n % 150))).collect()).await;
+    broker.push_ids("q", "meter", ["new"]).await;
+    broker.pop(&Pop::partition("q", "missing").group("g").all()).await;
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    let sql =
+        "SELECT greatest(oldest_at, oldest_pending_at) < now() - interval '5 days' FROM queen.group_stats, queen.stats";
+    assert!(sqlx::query_scalar::<_, bool>(sql).fetch_one(&broker.db.pool).await.unwrap());
+}

@@ -122,10 +122,17 @@ CROSS JOIN LATERAL (
       WITH listed AS NOT MATERIALIZED (
         SELECT unnest(t.ids) AS id, unnest(t.lags) AS lag, unnest(t.runnings) AS running, unnest(t.ranks) AS rank, unnest(t.waits) AS waited_at),
       slowest AS MATERIALIZED (SELECT id, lag, running FROM listed ORDER BY rank DESC, lag DESC, waited_at, id LIMIT 100),
+      -- A busy partition with a small lag can hold the oldest message, above all after a seek. The age lists name the partitions in the
+      -- order of their oldest stored message. The search is bounded by a fraction of the count's cost. A lag of one is as old as the last write.
+      oldest AS MATERIALIZED (
+        SELECT id FROM (
+          SELECT unnest(partition_ids) AS id FROM queen.log_age_lists WHERE kind = 0 AND queue_id = q.id ORDER BY oldest_at, log_age_lists.id
+          LIMIT CASE WHEN t.lag > t.lagging THEN 5000 + 3 * least(t.lagging, t.lag - t.lagging) ELSE 0 END) aged
+        WHERE (id IN (SELECT id FROM listed WHERE lag > 1)) IS TRUE LIMIT 30),
       sample AS (
         SELECT * FROM slowest UNION (
           SELECT id, lag, running FROM listed WHERE t.partitions > 100
-          ORDER BY (id = ANY ((SELECT oldest_partitions FROM queen.group_stats WHERE group_id = t.group_id)::bigint[])) IS TRUE DESC,
+          ORDER BY id IN (TABLE oldest UNION ALL SELECT unnest(oldest_partitions) FROM queen.group_stats WHERE group_id = t.group_id) DESC,
             waited_at, id LIMIT 100))
       SELECT (SELECT string_agg(id::text, ',') FROM slowest) AS slowest, a.*
       FROM (SELECT array_agg(id) AS ids, array_agg(lag) AS lags, array_agg(running) AS runnings FROM sample WHERE lag > 0) x,
