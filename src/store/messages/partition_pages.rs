@@ -6,40 +6,6 @@ use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 
-/// Builds a subquery `p` for one page of a queue's partitions, in descending name order. The page starts below the name
-/// `$before`, or at the highest name if that is NULL. If `$skips` is true, each partition is found by its own index
-/// lookup, which avoids reading dead row versions.
-macro_rules! descending_page {
-    ($queue:literal, $before:literal, $limit:literal, $skips:literal) => {
-        concat!(
-            "(WITH RECURSIVE descent AS ( \
-               (SELECT * FROM ((SELECT * FROM queen.log_partitions WHERE queue_id = ",
-            $queue,
-            " AND ",
-            $before,
-            " IS NULL ORDER BY name DESC) \
-                  UNION ALL (SELECT * FROM queen.log_partitions WHERE queue_id = ",
-            $queue,
-            " AND name < ",
-            $before,
-            " ORDER BY name DESC)) f \
-                LIMIT CASE WHEN ",
-            $skips,
-            " THEN 1 END) \
-               UNION ALL \
-               SELECT n.* FROM descent d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions \
-                 WHERE queue_id = d.queue_id AND name < d.name ORDER BY name DESC LIMIT 1) n WHERE ",
-            $skips,
-            ") \
-             SELECT * FROM descent LIMIT ",
-            $limit,
-            ") p "
-        )
-    };
-}
-
-pub(in crate::store) use descending_page;
-
 const DURING: &str = "paging partitions";
 
 /// Reads a page of the queue `$1` between the names `$2` and `$3`, from the top if `$6` is true. Returns the number of

@@ -13,16 +13,6 @@ use crate::store::statement::sql_file;
 const DURING: &str = "finding due work";
 const PAGE_PARTITIONS: i64 = 500;
 
-macro_rules! options_in_use {
-    () => {
-        "SELECT \
-           (SELECT min(dead_letter_retention_seconds) FROM queen.queues WHERE dead_letter_retention_seconds > 0) IS NOT NULL AS letters, \
-           coalesce((SELECT min(group_expiry_seconds) FROM queen.queues WHERE group_expiry_seconds > 0), \
-             (SELECT min(group_id) FROM queen.group_uses WHERE group_id > 0)) IS NOT NULL AS groups"
-    };
-}
-pub(in crate::store) use options_in_use;
-
 const QUEUES_WITH_OLD_LETTERS: &str = "SELECT q.id FROM queen.queues q WHERE q.dead_letter_retention_seconds > 0 AND NOT q.fenced \
        AND (SELECT failed_at FROM queen.dead_letters WHERE queue_id = q.id ORDER BY failed_at LIMIT 1) \
          < now() - make_interval(secs => q.dead_letter_retention_seconds) ORDER BY random()";
