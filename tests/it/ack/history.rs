@@ -215,11 +215,7 @@ impl<'a> Run<'a> {
                 self.age_out(*partition, Aged::Hashes, to).await;
                 self.model.purge(*partition, to);
             }
-            Op::Retain { partition, to } => {
-                self.age_out(*partition, Aged::Segments, *to).await;
-                let to = (*to).min(self.model.count(*partition));
-                self.model.retain(*partition, to);
-            }
+            Op::Retain { partition, to } => self.retain(*partition, *to).await?,
             Op::Erase(partition) => self.erase(*partition).await,
             Op::Remove { partition, nth_last } => self.remove(*partition, *nth_last).await?,
             Op::ChangeJob { partition, group, gives_up } => self.change_job(*partition, *group, *gives_up).await?,
@@ -367,6 +363,26 @@ impl<'a> Run<'a> {
     async fn age_out(&self, partition: usize, what: Aged, to: usize) {
         self.db.age_front(&self.queue, &name(partition), what, to as i64, 2 * KEPT_SECONDS).await;
         eventually(PATIENCE, || self.db.is_queue_swept(&self.queue)).await;
+    }
+
+    /// Deletes the messages before the offset `to`. Their hashes may go too, except for those that a lease or a retry needs.
+    async fn retain(&mut self, partition: usize, to: usize) -> Result<(), TestCaseError> {
+        let Some((_, known_from, _)) = self.model.bounds(partition) else { return Ok(()) };
+        let (to, needed_from) = (to.min(self.model.count(partition)), self.model.purge_limit(partition));
+        // This age lets a hash go with its segment, but not alone.
+        let sql = "UPDATE queen.log_txns SET created_at = least(created_at, now() - interval '100 seconds') WHERE base_offset < $3
+            AND partition_id = (SELECT p.id FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id WHERE q.name = $1 AND p.name = $2)";
+        sqlx::query(sql).bind(&self.queue).bind(name(partition)).bind(to as i64).execute(&self.db.pool).await.unwrap();
+        self.age_out(partition, Aged::Segments, to).await;
+        let (_, hashes_from, _) = self.db.log_bounds(&self.queue, &name(partition)).await.unwrap();
+        prop_assert!(
+            hashes_from <= known_from.max(to.min(needed_from) as i64),
+            "hashes deleted before {}",
+            hashes_from
+        );
+        self.model.retain(partition, to);
+        self.model.purge(partition, hashes_from as usize);
+        Ok(())
     }
 
     async fn letters(&self) -> BTreeMap<(usize, usize), Vec<Letter>> {

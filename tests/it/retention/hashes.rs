@@ -1,7 +1,9 @@
 //! The sidecar purge and what must stay exact under it (I9).
 
+use regent::store::retention::age_lists::Aged;
 use serde_json::{Value, json};
 
+use super::steps::step;
 use super::{pass, starts_at};
 use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
@@ -93,4 +95,38 @@ async fn a_message_that_waits_for_its_retry_keeps_its_hash_for_sql_acks() {
         pass(&broker, 7200).await;
         purged_to(&broker, 2).await;
     }
+}
+
+/// Only the queue `free` loses its hash with the segment. That of `spooled` moves to another table.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hash_goes_with_its_segment_unless_something_needs_it() {
+    let broker = TestBroker::start().await;
+    for queue in ["free", "leased", "unread", "window", "young", "spooled"] {
+        let window = if queue == "window" { 600 } else { 10 };
+        broker
+            .configure(queue, json!({ "retentionEnabled": true, "retentionSeconds": 20, "dedupWindowSeconds": window }))
+            .await;
+        broker.push_ids(queue, "p", ["m"]).await;
+        let pop = Pop::partition(queue, if queue == "unread" { "other" } else { "p" }).group("g").all();
+        broker.pop(&if queue == "leased" { pop } else { pop.auto_ack() }).await;
+    }
+    let db = broker.stop_keeping_the_database().await;
+    for (queue, seconds) in
+        [("free", 70), ("leased", 70), ("unread", 70), ("window", 70), ("young", 21), ("spooled", 500)]
+    {
+        db.age_queue(queue, seconds).await;
+    }
+    db.execute(
+        "UPDATE queen.log_txns SET created_at = now() - interval '20 seconds' WHERE created_at > now() - interval '70 seconds';
+         INSERT INTO queen.undrained_spools VALUES (gen_random_uuid(), now() - interval '400 seconds', now())",
+    )
+    .await;
+    let store = db.store().await;
+    let slice = step(&db, &store, Aged::Segments, 100).await;
+    store.close().await;
+    assert_eq!((slice.segments, slice.hash_rows), ([0, 6, 0], 2));
+    let sql = "SELECT q.name FROM (SELECT partition_id FROM queen.log_txns UNION ALL SELECT partition_id FROM queen.spool_hashes) h
+        JOIN queen.log_partitions p ON p.id = h.partition_id JOIN queen.queues q ON q.id = p.queue_id ORDER BY 1";
+    let kept: Vec<String> = sqlx::query_scalar(sql).fetch_all(&db.pool).await.unwrap();
+    assert_eq!(kept, ["leased", "spooled", "unread", "window", "young"]);
 }

@@ -5,6 +5,8 @@
 mod cleanup;
 mod concurrent;
 mod hashes;
+mod histories;
+mod last_message;
 mod lists;
 mod locked_schedule;
 mod options;

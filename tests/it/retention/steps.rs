@@ -1,5 +1,8 @@
 //! Cleanup shares its statements among partitions and queues, and has no fixed rate.
 
+use std::time::Duration;
+
+use regent::ids::QueueId;
 use regent::store::Store;
 use regent::store::retention::age_lists::Aged;
 use regent::store::retention::steps::{Slice, Step};
@@ -227,4 +230,35 @@ async fn unread_partitions_of_a_very_wide_queue_are_checked_less_often() {
     store.close().await;
     let hours = "SELECT round(date_part('epoch', oldest_at - now()) / 3600)::int FROM queen.log_age_lists WHERE kind = 0 ORDER BY queue_id";
     assert_eq!(sqlx::query_scalar::<_, i32>(hours).fetch_all(&db.pool).await.unwrap(), [1, 10]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_begins_in_its_oldest_list_and_wraps_around() {
+    let db = Database::migrated().await;
+    let lists = "SELECT 1 AS queue_id, now() AS oldest_at, 1::bigint AS id, 2 AS partitions, ids AS partition_ids \
+        FROM (VALUES ('{7,2}'::bigint[]), ('{9,2}'), ('{5,8}')) v (ids)";
+    let step = Step::new(sqlx::query_as(lists).fetch_all(&db.pool).await.unwrap());
+    assert_eq!(step.partitions.iter().map(|(_, partition)| partition.0).collect::<Vec<_>>(), [7, 8, 9, 2, 5]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_queue_gathers_its_next_step_unless_it_must_be_prompt() {
+    let db = expired(&["evicting", "full", "narrow", "wide"], 1, 1).await;
+    db.execute(
+        "UPDATE queen.queues SET max_wait_time_seconds = 1000 WHERE name = 'evicting';
+         UPDATE queen.queues SET max_stored_bytes = 1 WHERE name = 'full'",
+    )
+    .await;
+    let named = async |name: &str| {
+        let id = sqlx::query_scalar("SELECT id FROM queen.queues WHERE name = $1").bind(name).fetch_one(&db.pool).await;
+        QueueId(id.unwrap())
+    };
+    let gathering = [named("evicting").await, named("full").await, named("wide").await];
+    let (store, day) = (db.store().await, Duration::from_secs(86_400));
+    let due = store.queues_to_sweep(Aged::Segments, 10).await.unwrap();
+    store.reschedule_queues(Aged::Segments, &due, day, (&gathering, day)).await.unwrap();
+    let due = store.queues_to_sweep(Aged::Segments, 10).await.unwrap();
+    store.close().await;
+    assert_eq!(due.len(), 3);
+    assert!(due.iter().all(|due| due.queue != gathering[2]));
 }
