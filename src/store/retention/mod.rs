@@ -7,4 +7,3 @@ pub mod history;
 pub mod recheck;
 pub mod spool_hashes;
 pub mod steps;
-pub mod windows;
