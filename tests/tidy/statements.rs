@@ -14,7 +14,7 @@ const STATEMENT_LINES_MAX: usize = 10;
 const MACROS: &str = "
     statement.rs:sql_file,positional_row
     admin/letter_jobs.rs:columns admin/redrive.rs:columns catalog/queues.rs:select_queues dead_letters.rs:select_letters
-    inspect/console.rs:ranked_columns inspect/messages.rs:select_runs tenant_states.rs:select_states transfer/imports.rs:select_import
+    inspect/console.rs:ranked_columns tenant_states.rs:select_states transfer/imports.rs:select_import
     database/connection.rs:await_standby database/generation.rs:read_schema sequences.rs:latest_version
     inspect/traces.rs:within_bytes kv.rs:read_with statistics/minutes.rs:purge";
 

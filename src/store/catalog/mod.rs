@@ -1,6 +1,5 @@
 //! The SQL that finds and creates queues and consumer groups, and that computes a group's position in a partition.
 
-pub(in crate::store) mod columns;
 pub mod filters;
 pub mod groups;
 pub mod holders;
@@ -8,7 +7,6 @@ pub mod labels;
 pub(in crate::store) mod new_rows;
 pub mod owners;
 pub mod pauses;
-pub mod positions;
 pub mod profile;
 pub mod queues;
 pub mod registrations;

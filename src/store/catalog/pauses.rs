@@ -1,4 +1,4 @@
-//! SQL for reading the pause of a group in one partition, which `admin/pauses.rs` writes.
+//! The pause of a group in one partition, as `queen.cursor_wait` returns it. `admin/pauses.rs` writes it.
 
 use chrono::{DateTime, Utc};
 
@@ -8,20 +8,3 @@ pub struct Pause {
     /// `None` if there is no pause, or if only a resume ends it.
     pub pause_ends_at: Option<DateTime<Utc>>,
 }
-
-/// The columns of [`Pause`] for the cursor or position `$cursor`.
-macro_rules! pause_columns {
-    ($cursor:literal) => {
-        concat!(
-            "(",
-            $cursor,
-            ".paused_until > statement_timestamp()) IS TRUE AS is_paused, CASE WHEN ",
-            $cursor,
-            ".paused_until > statement_timestamp() THEN nullif(",
-            $cursor,
-            ".paused_until, 'infinity') END AS pause_ends_at "
-        )
-    };
-}
-
-pub(in crate::store) use pause_columns;

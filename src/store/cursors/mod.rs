@@ -29,8 +29,8 @@
 //!
 //! | Effect | Statements |
 //! |---|---|
-//! | Creates | `insert_cursors!` (`catalog/new_rows.rs`), `queen.skip_staged` |
-//! | Leases | Both claims, `first_claim.sql` (which also creates), the hand-over in `messages/sql/append.sql`, and `streams/claims.rs` (a lease without messages) |
+//! | Creates | Every insert that calls `queen.lock_cursor_keys`, and `queen.skip_staged` |
+//! | Leases | Both claims, `first_claim.sql` (which also creates), `queen.hand_over`, and `streams/claims.rs` (a lease without messages) |
 //! | Changes a lease | `extend_cursors.sql`, the trigger `queen.renew_acked_lease`, `claims/leases.rs` (shortens, returns or expires it), `queen.change_job` (an operator takes or ends it) |
 //! | Acknowledges | `advance.sql`, and through `queen.write_cursors`: `settle.sql`, `transaction.rs`, `queen.move_cursors` (all acks from SQL), `queen.change_job` and `queen.expire_held_jobs` |
 //! | Skips messages | `emptied.rs` (deleted by retention), `filtered.rs` (left out by the group's filter; also shortens or returns the lease), `messages/group_replays.rs` (hidden from the group), `queen.skip_staged` (pushed before the group began) |

@@ -117,23 +117,6 @@ pub struct GroupFailure {
     pub retry_count: i32,
 }
 
-/// Builds a query for the `queen.log_txns` rows that lie in given offset ranges and were committed in `[$4, $5)`. A
-/// binary search skips the rows from `$5` on. This works because commit times never decrease within a partition
-/// (invariant I7).
-macro_rules! select_runs {
-    ($rows:literal) => {
-        concat!(
-            "SELECT t.partition_id, t.base_offset, t.created_at, t.count \
-             FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS u (id, first_offset, last_offset) \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = u.id LIMIT 1) p \
-             CROSS JOIN LATERAL (SELECT CASE WHEN p.last_write_at < $5 THEN p.last_offset + 1 ELSE (SELECT * FROM queen.first_since(u.id, 0, p.last_offset, $5)) END AS until) w \
-             CROSS JOIN LATERAL (",
-            $rows,
-            ") t WHERE t.created_at >= $4"
-        )
-    };
-}
-
 impl Store {
     /// The newest dead letter that each group has for the message at this offset.
     pub async fn group_failures(
@@ -226,36 +209,18 @@ impl Store {
     /// Returns the newest rows of `queen.log_txns` (the transaction id hashes) in each offset range, until they cover
     /// `window.wanted` messages.
     pub async fn newest_runs(&self, spans: &[Span], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
-        let sql = select_runs!(
-            "SELECT t.partition_id, t.base_offset, t.created_at, octet_length(t.hashes) / 16 AS count \
-             FROM queen.log_txns t WHERE t.partition_id = u.id AND t.base_offset < w.until AND t.base_offset <= u.last_offset \
-               AND t.base_offset >= coalesce((SELECT f.base_offset FROM queen.log_txns f WHERE f.partition_id = u.id \
-                 AND f.base_offset <= u.first_offset ORDER BY f.base_offset DESC LIMIT 1), 0) \
-             ORDER BY t.base_offset DESC \
-             LIMIT $6 + (SELECT count(*) FROM (SELECT FROM queen.dead_letters d WHERE d.partition_id = u.id LIMIT $7) d) \
-               + (SELECT count(*) FROM (SELECT FROM queen.group_replays r WHERE r.partition_id = u.id AND r.log_offset >= p.txns_start \
-                   AND r.group_name = '' LIMIT 20000) r)"
-        );
-        self.runs(sql, spans, window).await
+        self.runs(spans, window, false).await
     }
 
     /// Returns the `queen.log_txns` rows that cover the newest dead-lettered messages of each offset range.
     pub async fn newest_dead_runs(&self, spans: &[Span], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
-        let sql = select_runs!(
-            "SELECT t.partition_id, t.base_offset, t.created_at, octet_length(t.hashes) / 16 AS count \
-             FROM (SELECT DISTINCT d.log_offset FROM queen.dead_letters d WHERE d.partition_id = u.id \
-                 AND d.log_offset BETWEEN u.first_offset AND u.last_offset AND d.log_offset < w.until \
-               ORDER BY d.log_offset DESC LIMIT least($6, $7)) d \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_txns t WHERE t.partition_id = u.id \
-               AND t.base_offset <= d.log_offset ORDER BY t.base_offset DESC LIMIT 1) t"
-        );
-        self.runs(sql, spans, window).await
+        self.runs(spans, window, true).await
     }
 
-    /// Runs `sql`, a query on `queen.log_txns`, and returns its rows newest first within each partition. Duplicates are
-    /// removed, because one row can cover several of the offset ranges or dead letters.
-    async fn runs(&self, sql: &'static str, spans: &[Span], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
-        let mut runs: Vec<HashRun> = sqlx::query_as(sql)
+    /// Returns the rows newest first within each partition. Duplicates are removed,
+    /// because one row can cover several of the offset ranges or dead letters.
+    async fn runs(&self, spans: &[Span], window: &RunWindow, only_dead: bool) -> StoreResult<Vec<HashRun>> {
+        let mut runs: Vec<HashRun> = sqlx::query_as(sql_file!("hash_runs"))
             .bind(spans.iter().map(|span| span.partition.0).collect::<Vec<_>>())
             .bind(spans.iter().map(|span| span.first.0).collect::<Vec<_>>())
             .bind(spans.iter().map(|span| span.last.0).collect::<Vec<_>>())
@@ -263,6 +228,7 @@ impl Store {
             .bind(window.to)
             .bind(window.wanted)
             .bind(window.letters_max)
+            .bind(only_dead)
             .fetch_all(&self.pool)
             .timed("listing messages")
             .await?;

@@ -12,7 +12,6 @@ use sqlx::FromRow;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
-use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{AppendTx, Span};
@@ -126,9 +125,7 @@ const CHECK: &str = concat!(
      behind AS MATERIALIZED ( \
        SELECT p.place, p.partition_id, p.log_offset, p.group_name, p.hidden_from, c.group_id, \
          greatest(c.committed + 1, p.log_start) = p.log_offset AS has_arrived \
-       FROM stored p CROSS JOIN LATERAL ",
-    positions!(),
-    " c WHERE c.committed < p.log_offset \
+       FROM stored p CROSS JOIN queen.positions(p.queue_id, p.id, p.log_start, p.last_offset, p.last_write_at) c WHERE c.committed < p.log_offset \
          AND (SELECT coalesce(queen.hides(p.group_name, p.hidden_from, name), conflation AND p.is_superseded) FROM queen.consumer_groups WHERE id = c.group_id)), \
      awaited AS MATERIALIZED ( \
        SELECT place FROM behind b WHERE has_arrived OR NOT coalesce(( \

@@ -27,16 +27,6 @@ pub struct LateGroup {
     pub acks: i64,
 }
 
-macro_rules! live_counts {
-    () => {
-        "SELECT u.group_id, sum(u.waiting)::bigint AS waiting, sum(u.late_acks)::bigint AS late_acks \
-         FROM queen.brokers b JOIN queen.consumer_reports r ON r.broker_id = b.id, \
-           unnest(r.group_ids, r.waiting, r.late_acks) AS u (group_id, waiting, late_acks) \
-         WHERE b.last_seen > clock_timestamp() - interval '10 seconds' GROUP BY u.group_id"
-    };
-}
-pub(in crate::store) use live_counts;
-
 impl Store {
     /// Replaces this broker's report, and deletes those of brokers that no longer exist.
     pub async fn report_consumers(&self, broker: Uuid, report: &ConsumerReport, pop_keys: &[i64]) -> StoreResult<()> {

@@ -17,18 +17,3 @@ impl PartitionStates {
         [("ready", ready), ("leased", leased), ("waiting", waiting), ("limited", limited), ("paused", paused)]
     }
 }
-
-/// A subquery for the rows of the partitions in which the group with the id `$group` was slowest: up to 100 in each state.
-macro_rules! slowest_partitions {
-    ($group:literal) => {
-        concat!(
-            "(SELECT slow.* FROM unnest((SELECT slowest_partitions FROM queen.group_stats WHERE group_id = ",
-            $group,
-            ")) AS listed (id), LATERAL (SELECT * FROM queen.log_partitions WHERE",
-            $crate::store::newest!("id", "listed.id"),
-            ") slow)"
-        )
-    };
-}
-
-pub(in crate::store) use slowest_partitions;

@@ -5,7 +5,6 @@ use uuid::Uuid;
 
 use crate::ids::{LeaseId, PartitionId, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::error::{StoreResult, Timed};
 
 const CLAIMING: &str = "claiming idle partitions";
@@ -65,16 +64,16 @@ const CLAIM: &str = "WITH found AS MATERIALIZED ( \
        CASE WHEN locked IS NOT NULL THEN statement_timestamp() + make_interval(secs => $5) END AS expires_at FROM found";
 
 // Creates missing cursors at the end of idle partitions. Lock order, as in a pop: the partitions, then the group.
-const CREATE_CURSORS: &str = concat!(
-    "WITH idle AS MATERIALIZED ( \
+const CREATE_CURSORS: &str = "WITH idle AS MATERIALIZED ( \
        SELECT f.id, f.group_id, f.last_offset FROM queen.stream_positions($1, $2, $3) f \
        JOIN queen.log_partitions k ON k.id = ANY (ARRAY[f.id]) \
        WHERE f.place IS NULL AND NOT f.has_backlog ORDER BY f.id FOR KEY SHARE OF k), \
      kept AS MATERIALIZED ( \
        SELECT id FROM queen.consumer_groups WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM idle)) FOR KEY SHARE), \
-     placed AS MATERIALIZED (SELECT * FROM idle WHERE group_id = ANY (ARRAY (SELECT id FROM kept))) ",
-    insert_cursors!("placed", "committed", "last_offset")
-);
+     placed AS MATERIALIZED (SELECT * FROM idle WHERE group_id = ANY (ARRAY (SELECT id FROM kept))) \
+     INSERT INTO queen.log_consumers (partition_id, group_id, committed) SELECT DISTINCT ON (id, group_id) id, group_id, last_offset \
+     FROM placed WHERE (id, group_id) NOT IN (SELECT k.* FROM (SELECT array_agg(id) AS ids, array_agg(group_id) AS groups FROM placed) a, \
+       queen.lock_cursor_keys(a.ids, a.groups) k) ORDER BY id, group_id";
 
 impl Store {
     /// Returns the name and source queue of one of the tenant's stream queries.

@@ -2,7 +2,7 @@
 //!
 //! `queen.deliveries` has one row for each message that a group has received and not finished. A message is finished if
 //! its offset is at most the cursor's `handed_out` and it has no row. Reports and retention learn that through
-//! `catalog/positions.rs`.
+//! `queen.positions`.
 //!
 //! No row is due before its cursor's `next_due`, so a statement that makes a row due earlier must call
 //! `queen.note_due`. That waits for the cursor while rows are locked. It cannot deadlock with a pop, which skips locked

@@ -1,5 +1,5 @@
 //! Jobs that keep their place in an ordered partition although they fail, or crash their worker. A nack marks such a job in
-//! its cursor's `held_offset`, and `functions/held_jobs.sql` reads that mark.
+//! its cursor's `held_offset`, and `queen.held_job` reads that mark.
 
 use super::last_errors::LastError;
 use crate::ids::{GroupId, LeaseId, PartitionId};

@@ -37,7 +37,7 @@ taken AS MATERIALIZED (
     CASE WHEN leasing AND NOT conflation AND available > 0 AND before < messages_max AND rank <= partitions_max
       THEN first + least(available, messages_max - before)::bigint - 1 END AS last
   FROM sized),
--- Locks the cursors' keys and inserts those that do not exist yet. This is a copy of `insert_cursors!`.
+-- Locks the cursors' keys and inserts those that do not exist yet.
 made AS (
   INSERT INTO queen.log_consumers (partition_id, group_id, committed, total_consumed, attempts, attempt_start,
     attempt_end, batch_end, worker_id, lease_expires_at, lease_acquired_at)
