@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod cursor_states;
 mod duties;
 mod imports;
 mod statements;

@@ -1,6 +1,7 @@
 //! Statements, locks and the schema, seen from outside.
 
 mod claims;
+mod cursor_states;
 mod foreign;
 mod hosted;
 mod hot_rows;
