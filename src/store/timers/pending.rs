@@ -40,8 +40,7 @@ impl Store {
                last_error, created_at, updated_at, repeat, headers, deduplicates, statement_timestamp() AS read_at, ''::bytea AS payload \
              FROM (SELECT *, sum(octet_length(headers)) \
                  OVER (ORDER BY key COLLATE \"C\" ROWS BETWEEN UNBOUNDED PRECEDING AND 2 PRECEDING) AS header_bytes \
-               FROM (SELECT * FROM queen.pending_timers($1, $2, greatest($3 || chr(1), $5 COLLATE \"C\"), $6, $4) \
-                 ORDER BY key COLLATE \"C\" LIMIT $4) t) t \
+               FROM queen.pending_timers($1, $2, greatest($3 || chr(1), $5 COLLATE \"C\"), $6, $4)) t \
              WHERE coalesce(header_bytes, 0) <= $7 ORDER BY key COLLATE \"C\"",
         )
         .bind(tenant.0)

@@ -16,7 +16,7 @@ impl Store {
                FROM queen.kv WHERE (tenant, ns, key) > ($1, $2, $3) AND tenant <= $1 ORDER BY tenant, ns, key LIMIT $4) k";
         let timers = "SELECT count(*), count(*), coalesce(sum(bytes), 0), max(ARRAY[queue, key]) \
              FROM (SELECT queue COLLATE \"C\", key COLLATE \"C\", payload_bytes + coalesce(octet_length(headers), 0) AS bytes \
-               FROM queen.pending_timers($1, $2, $3 || chr(1), rows_max => $4, spans_queues => true) ORDER BY 1, 2 LIMIT $4) t";
+               FROM queen.pending_timers($1, $2, $3 || chr(1), rows_max => $4, spans_queues => true)) t";
         let (kv_rows, kv_bytes) = self.count_in_steps(keys, tenant).await?;
         let (timer_rows, timer_bytes) = self.count_in_steps(timers, tenant).await?;
         Ok(Usage { kv_rows, kv_bytes, timer_rows, timer_bytes })

@@ -35,8 +35,8 @@ RETURNS TABLE (id uuid, failed_at timestamptz, bytes bigint, before numeric) LAN
     SELECT *, sum(bytes) OVER (ORDER BY failed_at DESC, id DESC) - bytes FROM (
         SELECT id, failed_at, octet_length(payload)::bigint + octet_length(reason) + octet_length(transaction_id) + octet_length(queue_name)
             + octet_length(partition_name) + octet_length(group_name) + coalesce(octet_length(headers), 0) AS bytes FROM (
-        (SELECT * FROM (SELECT * FROM queen.live_letters() WHERE partition_id = ANY (partitions) OFFSET 0) d
-            WHERE partitions IS NOT NULL AND tenant = owner AND queue_id = coalesce(queue, queue_id) AND group_name = coalesce(reader, group_name)
+        (SELECT * FROM queen.letters_in(partitions) d WHERE partitions IS NOT NULL AND tenant = owner AND queue_id = coalesce(queue, queue_id)
+                AND group_name = coalesce(reader, group_name) AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL
             ORDER BY failed_at DESC, id DESC LIMIT size OFFSET skipped)
         UNION ALL (SELECT * FROM queen.live_letters() WHERE partitions IS NULL AND queue IS NULL AND reader IS NULL AND tenant = owner
             ORDER BY failed_at DESC, id DESC LIMIT size OFFSET skipped)

@@ -23,15 +23,15 @@ $$;
 GRANT EXECUTE ON FUNCTION queen.is_timer_between TO PUBLIC;
 
 -- The pending timers of a queue from `first_key` up to `end_key`, or with `spans_queues`, which must be a constant, all of the tenant's
--- from there on. It returns the first `rows_max` unchanged timers, and as many latest changes that are no cancellations. Sort the result
--- with `COLLATE "C"`, because the columns of a function have the default collation. The first key after `k` is `k || chr(1)`.
+-- from there on, in the order of their names. They are the unchanged timers, and the latest changes that are no cancellations. Compare the
+-- result with `COLLATE "C"`, because the columns of a function have the default collation. The first key after `k` is `k || chr(1)`.
 CREATE OR REPLACE FUNCTION queen.pending_timers(of_tenant uuid, first_queue text, first_key text DEFAULT '',
     end_key text DEFAULT queen.last_name(), rows_max bigint DEFAULT NULL, spans_queues boolean DEFAULT false)
 RETURNS TABLE (tenant uuid, queue text, key text, partition text, txn text, message_id uuid, producer_sub text, is_zstd boolean,
     is_encrypted boolean, came_encrypted boolean, deliver_at timestamptz, attempts integer, last_error text, created_at timestamptz,
     updated_at timestamptz, repeat text, headers text, deduplicates boolean, payload bytea, payload_bytes integer)
 LANGUAGE sql STABLE AS $$
-    (SELECT tenant, queue, key, partition, txn, message_id, producer_sub, is_zstd, is_encrypted, came_encrypted, deliver_at, attempts,
+    SELECT * FROM ((SELECT tenant, queue, key, partition, txn, message_id, producer_sub, is_zstd, is_encrypted, came_encrypted, deliver_at, attempts,
         last_error, created_at, updated_at, repeat, headers, deduplicates, payload, octet_length(payload)
     FROM queen.timers t
     WHERE tenant = of_tenant AND queen.is_timer_between(queue, key, first_queue, first_key, end_key, spans_queues)
@@ -48,7 +48,9 @@ LANGUAGE sql STABLE AS $$
     FROM queen.staged_timers c
     WHERE tenant = of_tenant AND queen.is_timer_between(queue, key, first_queue, first_key, end_key, spans_queues) AND deliver_at IS NOT NULL
         AND (SELECT true FROM queen.staged_timers s WHERE (s.tenant, s.queue, s.key) = (c.tenant, c.queue, c.key) AND s.id > c.id LIMIT 1) IS NULL
-    ORDER BY queue, key LIMIT rows_max)
+    ORDER BY queue, key LIMIT rows_max)) pending
+    -- Within one queue, sorting by it too would keep the planner from merging the two parts.
+    ORDER BY CASE WHEN spans_queues THEN queue END, key LIMIT rows_max
 $$;
 GRANT EXECUTE ON FUNCTION queen.pending_timers TO PUBLIC;
 
