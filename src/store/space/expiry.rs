@@ -55,7 +55,7 @@ const DELETE_IDLE_GROUP: &str = "WITH unused AS MATERIALIZED ( \
 
 const RECHECK_RETENTION: &str = "INSERT INTO queen.retention_rechecks (queue_id) \
      SELECT id FROM queen.queues WHERE id = ANY ($1) AND retention_enabled AND completed_retention_seconds > 0 ORDER BY id \
-     ON CONFLICT (queue_id) DO UPDATE SET after_at = excluded.after_at, after_id = excluded.after_id";
+     ON CONFLICT (queue_id) DO UPDATE SET after_at = excluded.after_at, after_id = excluded.after_id, until_id = NULL";
 
 /// Whether any queue lets its dead letters or its groups expire.
 #[derive(Clone, Copy, Debug, sqlx::FromRow)]
