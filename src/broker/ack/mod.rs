@@ -225,13 +225,26 @@ impl AckPipeline {
 
     /// Moves the cursor past messages that have reached `maxDeliveries`, and stores their dead letters. If this fails,
     /// the next pop finds the same messages and tries again. With `keeps_order`, named partitions are paused instead.
-    pub async fn give_up(self, group_name: String, messages: Vec<(PartitionId, Exhausted)>, keeps_order: bool) {
+    pub async fn give_up(
+        self,
+        group_name: String,
+        messages: Vec<(PartitionId, Exhausted)>,
+        keeps_order: bool,
+        has_filter: bool,
+    ) {
         let inner = &self.inner;
         for chunk in messages.chunks(PER_CALLER_MAX) {
             let mut attempts = Vec::with_capacity(chunk.len());
             for &(partition, exhausted) in chunk {
                 let announce = move |change| inner.announce(partition, change);
-                attempts.push(inner.settler.give_up(partition, &group_name, exhausted, keeps_order, announce));
+                attempts.push(inner.settler.give_up(
+                    partition,
+                    &group_name,
+                    exhausted,
+                    keeps_order,
+                    has_filter,
+                    announce,
+                ));
             }
             let mut is_overloaded = false;
             for (given_up, (partition, _)) in future::join_all(attempts).await.into_iter().zip(chunk) {

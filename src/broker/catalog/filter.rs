@@ -11,7 +11,9 @@ use thiserror::Error;
 
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::headers;
+use crate::ids::QueueId;
 use crate::store::catalog::filters::StoredGroup;
+use crate::store::{Store, StoreResult};
 
 const NAMES_MAX: usize = 8;
 const VALUES_MAX: usize = 64;
@@ -95,6 +97,12 @@ impl Filter {
             return Err(FilterError::TooLarge);
         }
         Ok((!filter.0.is_empty()).then_some(filter))
+    }
+
+    /// Reads a group's filter from the database, for rare decisions that cannot be undone.
+    pub async fn of_group(store: &Store, queue: QueueId, group: &str) -> StoreResult<Option<Filter>> {
+        let stored = store.find_groups(&[queue], group).await?.pop().and_then(|(_, group)| group.filter);
+        Ok(stored.and_then(|text| Filter::parse(&text).ok().flatten()))
     }
 
     /// The canonical form, in which names and values are sorted, and every header has a list.

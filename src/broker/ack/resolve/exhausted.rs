@@ -10,8 +10,9 @@ use super::outcome::{Change, change_of, write_of};
 use super::{Settler, Written, settlement_of};
 use crate::broker::ack::item::{PresentedLease, Release};
 use crate::broker::ack::last_errors;
+use crate::broker::catalog::filter::Filter;
 use crate::broker::messages::headers::only_group;
-use crate::ids::{GroupId, PartitionId, QueueId};
+use crate::ids::{GroupId, Offset, PartitionId, QueueId};
 use crate::store::cursors::acks::settlements::{RowLease, SpanRequest};
 use crate::store::cursors::claims::general::Exhausted;
 use crate::store::{StoreError, StoreResult};
@@ -30,6 +31,7 @@ impl Settler {
         group_name: &str,
         exhausted: Exhausted,
         keeps_order: bool,
+        has_filter: bool,
         announce: impl Fn(Change),
     ) -> StoreResult<Option<GivenUp>> {
         let _cursor_lock = self.lock_cursor(partition, group_name).await.ok_or_else(StoreError::no_connection)?;
@@ -40,7 +42,9 @@ impl Settler {
         let expired = Some(RowLease { lease_id: exhausted.lease, live: false });
         let Some(row) = read.map(|read| read.row).filter(|row| row.lease == expired) else { return Ok(None) };
         let Some(at) = row.batch_end.filter(|end| *end > row.committed) else { return Ok(None) };
-        if keeps_order && row.is_named {
+        // The filter may have changed since the last delivery, or a broker may have crashed before it applied the filter.
+        let is_filtered = has_filter && self.is_filtered(row.queue, partition, at, group_name).await?;
+        if keeps_order && row.is_named && !is_filtered {
             let text =
                 format!("The worker lost this job's lease {} times, for example by crashing", exhausted.deliveries);
             let error = last_errors::plain(at, Some(&text));
@@ -49,7 +53,7 @@ impl Settler {
             return Ok(paused?.then_some(GivenUp::Paused(row.queue)));
         }
         let (mut letter, mut _held) = (None, None);
-        if row.dead_letters {
+        if row.dead_letters && !is_filtered {
             let reason = reason(exhausted.deliveries);
             // If retention has deleted the message, there is nothing to do: the next pop starts after it.
             let Some(read) = self.letter(partition, at, group_name, &reason).await? else {
@@ -67,13 +71,19 @@ impl Settler {
         if written != Written::Raced {
             announce(change_of(&row, &effect));
         }
-        if written == Written::Committed && !row.dead_letters {
+        if written == Written::Committed && !row.dead_letters && !is_filtered {
             tracing::warn!(
                 %partition, group = group_name, offset = at.0,
                 "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
             );
         }
         Ok((written == Written::Committed && filed).then_some(GivenUp::Filed(row.queue, row.group)))
+    }
+
+    async fn is_filtered(&self, queue: QueueId, partition: PartitionId, at: Offset, group: &str) -> StoreResult<bool> {
+        let Some(filter) = Filter::of_group(&self.statements.store, queue, group).await? else { return Ok(false) };
+        let read = self.letter(partition, at, group, "").await?;
+        Ok(read.is_some_and(|(letter, _)| !filter.admits(letter.headers.as_deref(), group)))
     }
 }
 

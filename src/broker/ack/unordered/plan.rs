@@ -1,6 +1,7 @@
 //! Decides what acks do to the messages of unordered leases. Nothing is locked meanwhile, so the write checks that each
 //! named message is still under its lease.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use crate::broker::ack::statements::requests::MessagesOf;
 use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
 use crate::broker::ack::status::{AckStatus, Signal};
 use crate::broker::ack::{AckItem, PresentedLease, last_errors};
+use crate::broker::catalog::filter::Filter;
 use crate::broker::concurrency::memory::{Held, Purpose, overloaded};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
@@ -161,11 +163,25 @@ impl Unordered {
         let (mut plan, mut segment, mut bytes) = (Plan::default(), None, 0);
         // The next last delivery may be waiting for one of these.
         plan.changes.is_awaited = true;
+        let mut filters: HashMap<GroupId, Option<Filter>> = HashMap::new();
         for message in messages.iter().take(PER_CALLER_MAX) {
             plan.changes.actions.push((message.key, Action::Finish));
             if message.dead_letters {
                 let reason = crate::broker::ack::resolve::exhausted::reason(message.expiries + 1);
-                self.add_letter(&mut plan, message, &reason, &mut segment).await?;
+                let filter = match filters.entry(message.key.group) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => {
+                        new.insert(Filter::of_group(&self.store, message.queue, &message.group_name).await?)
+                    }
+                };
+                // The filter may have changed since the last delivery, or a broker may have crashed before it applied the filter.
+                if self.add_letter(&mut plan, message, &reason, &mut segment).await?
+                    && let Some(filter) = filter
+                {
+                    plan.changes
+                        .letters
+                        .pop_if(|filed| !filter.admits(filed.letter.headers.as_deref(), &message.group_name));
+                }
                 bytes += plan.changes.letters.last().map_or(0, |filed| filed.letter.payload.len());
             } else {
                 tracing::warn!(

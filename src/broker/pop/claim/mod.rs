@@ -316,7 +316,12 @@ impl Leaser {
         if !exhausted.is_empty() {
             // The dead letters are stored even if the client disconnects.
             let pauses = request.pauses_after_crashes(&queue.options);
-            let giving_up = Detached::new(self.ack.clone().give_up(request.group.clone(), exhausted, pauses));
+            let giving_up = Detached::new(self.ack.clone().give_up(
+                request.group.clone(),
+                exhausted,
+                pauses,
+                source.filter.is_some(),
+            ));
             giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
             if is_empty && !has_claimed {
                 return Box::pin(claim_once()).await;
