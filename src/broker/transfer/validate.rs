@@ -9,6 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::payloads;
+use crate::broker::catalog::filter::Filter;
 use crate::broker::catalog::options::{ConfigureRequest, partition_limits};
 use crate::broker::kv;
 use crate::broker::messages::headers::{Headers, HeadersError, entries, is_reserved};
@@ -44,6 +45,8 @@ struct Fields<'a> {
     key: String,
     transaction_id: Option<String>,
     headers: Option<String>,
+    filter: Option<String>,
+    conflation: Option<bool>,
     repeat: Option<String>,
     mode: Option<String>,
     subscribed_at: Option<String>,
@@ -70,6 +73,7 @@ pub(super) fn record(kind: &Kind, line: &str) -> Result<(), String> {
         serde_json::from_str(line).map_err(|error| error.to_string().replace(" at line 1 column ", " at column "))?;
     fields.check_lengths(kind)?;
     fields.check_counters()?;
+    fields.check_filter()?;
     fields.headers.as_deref().map_or(Ok(()), headers)?;
     let lacks_time = fields.mode.as_deref() == Some("timestamp") && fields.subscribed_at.is_none();
     require(!lacks_time, "the mode timestamp needs subscribedAt")?;
@@ -112,6 +116,13 @@ impl Fields<'_> {
         ];
         let negative = counters.into_iter().find(|(_, count)| count.is_some_and(i64::is_negative));
         negative.map_or(Ok(()), |(field, _)| Err(format!("{field} must not be negative")))
+    }
+
+    fn check_filter(&self) -> Result<(), String> {
+        let Some(text) = &self.filter else { return Ok(()) };
+        let filter = Filter::parse(text).map_err(|error| format!("filter: {error}"))?;
+        require(filter.is_some(), "filter must name a header, or be null")?;
+        require(self.conflation != Some(true), "a group with conflation cannot have a filter")
     }
 
     fn check_payload(&self, kind: &Kind) -> Result<(), String> {

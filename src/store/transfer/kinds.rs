@@ -211,7 +211,11 @@ pub(super) const DELETE_QUEUES: &str = ", no_groups AS (DELETE FROM queen.consum
      no_checks AS (DELETE FROM queen.retention_queues WHERE queue_id = ANY (ARRAY(SELECT id FROM gone))), \
      removals AS (INSERT INTO queen.removals (queue_id) SELECT id FROM gone)";
 
-static GROUP: Kind = Kind {
+/// These are null unless the group has a filter, or its next pop decides about one.
+pub(super) const FILTER: [Field; 2] =
+    [("filter", "t.filter", "text"), ("filterOpen", "nullif(t.filter_open, false)", "bool")];
+
+pub(super) static GROUP: Kind = Kind {
     name: "group",
     table: "consumer_groups",
     parent: Parent::Queue,
@@ -224,10 +228,12 @@ static GROUP: Kind = Kind {
         ("createdAt", "t.created_at", TIME),
         ("conflation", "t.conflation", "bool"),
         ("conflationOpen", "t.conflation_open", "bool"),
+        FILTER[0],
+        FILTER[1],
     ],
     keys: 2,
     spread: 2,
-    columns: &[("snapshot", "NULL")],
+    columns: &[("snapshot", "NULL"), ("filter_open", "r.\"filterOpen\" IS TRUE")],
     unique: "queue_id, name",
     cascade: ", removals AS (INSERT INTO queen.removals (queue_id, group_id) SELECT queue_id, id FROM gone)",
     ..KIND

@@ -26,9 +26,9 @@ const REPLACED: &str = "(SELECT id, name, created_at, encryption_enabled FROM qu
 const HAND_OVER: &[&str] = &[
     // Some consumer groups pop from all queues that have a given `namespace` or `task` option. Subscribe them to the
     // matching imported queues, as if those had just been created.
-    "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation) \
+    "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, filter_open) \
      SELECT DISTINCT ON (q.id, s.group_name) q.id, s.group_name, s.mode, \
-       CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at ELSE q.created_at - interval '1 minute' END, clock_timestamp(), s.conflation \
+       CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at ELSE q.created_at - interval '1 minute' END, clock_timestamp(), s.conflation, true \
      FROM queen.queues q, LATERAL (SELECT * FROM queen.label_subscriptions WHERE tenant = $2 AND namespace IN ('', q.namespace) \
        AND task IN ('', q.task) AND seen_at > now() - interval '10 minutes' OFFSET 0) s \
      WHERE q.tenant = $1 ORDER BY q.id, s.group_name, s.seen_at ON CONFLICT (queue_id, name) DO NOTHING",
@@ -182,9 +182,9 @@ impl Writer {
     /// imported queues, and treat the imported messages as new.
     async fn replace_empty_queues(&mut self, ids: &[i32], to: Destination<'_>) -> StoreResult<()> {
         let keep_groups = format!(
-            "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, conflation_open) \
+            "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, conflation_open, filter, filter_open) \
              SELECT n.id, g.name, g.mode, CASE WHEN g.mode = 'new' THEN n.created_at - interval '1 minute' ELSE g.subscribed_at END, \
-               g.registered_at, g.conflation, g.conflation_open \
+               g.registered_at, g.conflation, g.conflation_open, g.filter, g.filter_open \
              FROM {REPLACED}, LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id + 0 = o.id AND mode IS NOT NULL OFFSET 0) g \
              ON CONFLICT (queue_id, name) DO NOTHING"
         );

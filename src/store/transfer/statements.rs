@@ -6,9 +6,9 @@
 
 use super::digests::{BUCKETS, Filter};
 use super::kinds::{
-    CURSOR, DEAD_LETTER, DECLARED_LEASE, DECLARED_RETRIES, DELIVERY, ERROR_OFFSET, Field, GROUP_REPLAY, HELD_JOB,
-    HIDDEN_FROM, INITIAL_OFFSET, KEEP_LAST, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT, PAUSED_UNTIL,
-    Parent, QUEUE, STREAM_STATE, TIME,
+    CURSOR, DEAD_LETTER, DECLARED_LEASE, DECLARED_RETRIES, DELIVERY, ERROR_OFFSET, FILTER, Field, GROUP, GROUP_REPLAY,
+    HELD_JOB, HIDDEN_FROM, INITIAL_OFFSET, KEEP_LAST, Kind, LINEAGE, PARTITION, PARTITION_LIMITS, PAUSE_SET_AT,
+    PAUSED_UNTIL, Parent, QUEUE, STREAM_STATE, TIME,
 };
 
 /// A `FROM` item `q` with the queues of tenant `$1`, or only the queue named `$2`. Its column `group_names` maps group
@@ -133,12 +133,13 @@ impl Kind {
                 && ![INITIAL_OFFSET, PAUSE_SET_AT, DECLARED_LEASE, DECLARED_RETRIES, KEEP_LAST].contains(field)
                 && !HELD_JOB.contains(field)
         });
-        rest.retain(|field| *field != HIDDEN_FROM);
+        rest.retain(|field| *field != HIDDEN_FROM && !FILTER.contains(field));
         let error = " # coalesce(hashtextextended(encode(queen.error_body(t.last_error), 'hex'), 0), 0)";
         let optional = match self {
             _ if *self == CURSOR => {
                 format!("{error} # CASE WHEN t.paused_until IS NULL THEN 0 ELSE {} END", hash(&[PAUSED_UNTIL]))
             }
+            _ if *self == GROUP => " # coalesce(queen.filter_key(t.filter), 0)".to_owned(),
             _ if *self == GROUP_REPLAY => " # coalesce(hash_array_extended(t.hidden_from, 0), 0)".to_owned(),
             _ if self.has_last_error() => error.to_owned(),
             _ if *self == QUEUE => {

@@ -3,8 +3,8 @@
 use crate::harness::Database;
 
 /// The tables that exports carry, each with its number of columns. They omit `excused_attempts`, which a message's
-/// next delay restores, `is_waiting`, which the next pop restores, and the slots and tokens of the limits per partition.
-const CARRIED: &str = "consumer_groups:14 dead_letters:17 group_replays:11 kv:9 kv_quota:6 label_subscriptions:10 log_consumers:29 \
+/// next delay restores, `is_waiting` and `filtered`, which the next pop restores, and the slots and tokens of the limits per partition.
+const CARRIED: &str = "consumer_groups:16 dead_letters:17 group_replays:11 kv:9 kv_quota:6 label_subscriptions:10 log_consumers:30 \
     log_partitions:11 log_segments:7 log_txns:6 queue_subscriptions:9 queues:49 deliveries:14 send_keys:6 staged_messages:9 \
     staged_timers:13 stream_queries:9 stream_shards:9 stream_state:9 tenant_limits:6 timers:23";
 /// The tables that exports leave out, because they are derived, hold history, or belong to the database.
