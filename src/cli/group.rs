@@ -1,13 +1,14 @@
-//! `regent group`: shows, pauses or deletes one consumer group.
+//! `regent group`: shows, pauses or deletes one consumer group, or changes its filter.
 
 use std::time::Duration;
 
 use clap::Args;
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
 use super::confirm::{Confirm, DryRun};
+use super::filter::{Condition, as_options, condition, filter_of};
 use super::jobs::{GroupJobs, show_jobs};
 use super::keys::text_of;
 use super::listings::{show_groups, wait_causes};
@@ -48,6 +49,13 @@ pub struct Group {
     /// Resume delivering messages to a paused group, or with --partition those of a paused partition
     #[arg(long, group = "act")]
     resume: bool,
+    /// From now on, deliver only the messages whose header has this value to the group. A final * matches any rest. Repeat
+    /// the option for further values or headers. Workers with another filter then receive no more messages
+    #[arg(long = "where", group = "act", conflicts_with_all = ["partition", "force", "duration"], value_name = "HEADER=VALUE", value_parser = condition)]
+    conditions: Vec<Condition>,
+    /// Remove the group's filter, so that it receives all messages from now on
+    #[arg(long, group = "act", conflicts_with_all = ["partition", "force", "duration"])]
+    no_filter: bool,
     #[command(flatten)]
     jobs: GroupJobs,
     #[command(flatten)]
@@ -62,6 +70,9 @@ impl Group {
         // The broker checks a named queue itself, because the list omits groups whose queues have no partitions.
         if (self.pause || self.resume) && (self.queue.is_some() || !entries.is_empty()) {
             return self.switch(&entries, broker, out).await;
+        }
+        if (self.no_filter || !self.conditions.is_empty()) && (self.queue.is_some() || !entries.is_empty()) {
+            return self.set_filter(&entries, broker, out).await;
         }
         if entries.is_empty() {
             if let Some(queue) = &self.queue {
@@ -100,6 +111,35 @@ impl Group {
             show_consumers(&entries, out)?;
             show_partitions(&partitions, only, out)?;
             show_jobs(&jobs, out)
+        })
+    }
+
+    async fn set_filter(&self, entries: &[Value], broker: &Broker, out: &mut Out) -> CliResult {
+        let filter = filter_of(&self.conditions)?;
+        let queues: Vec<String> = entries.iter().map(|entry| text_of(&entry["queueName"])).collect();
+        let Some(queue) = self.queue.as_ref().or(queues.first().filter(|_| queues.len() == 1)) else {
+            return Err(Failure::Usage(format!(
+                "Choose one of the group's queues with --queue: {}.",
+                queues.join(", ")
+            )));
+        };
+        let subject = format!("consumer group {} on queue {queue}", group_argument(&self.name));
+        let action = match &filter {
+            Some(filter) => format!("set the filter of {subject} to {}", as_options(filter)),
+            None => format!("remove the filter of {subject}"),
+        };
+        let facts = json!({"consumerGroup": self.name, "queue": queue, "where": filter});
+        if !self.dry_run.allows(out, Confirm::OnTerminal, &action, facts)? {
+            return Ok(());
+        }
+        let path = format!("/api/v1/consumer-groups/{}/queues/{}/filter", escaped(&self.name), escaped(queue));
+        let change: Value = broker.call(Method::PUT, &path, Some(json!({"where": filter}).to_string())).await?;
+        out.print_result(&change, |out| {
+            out.line(if change["changed"] == true {
+                format!("Changed the filter of {subject}. To apply it to earlier messages, use regent seek.")
+            } else {
+                format!("The filter of {subject} is unchanged.")
+            })
         })
     }
 
@@ -211,6 +251,9 @@ fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
         let (queue, consumers) = (text_of(&entry["queueName"]), &entry["consumers"]);
         let (waiting, holding) = (count(&consumers["waiting"]), count(&consumers["holdingLeases"]));
         out.line(format!("Consumers of {queue}: {waiting} waiting, {holding} holding leases."))?;
+        if let Some(filter) = entry.get("where") {
+            out.line(format!("  Filter: {}", as_options(filter)))?;
+        }
         if let Some(states) = entry.get("partitionsByState") {
             let states = ["ready", "leased", "waiting", "limited", "paused"]
                 .map(|state| format!("{} {state}", count(&states[state])));

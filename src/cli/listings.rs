@@ -100,8 +100,9 @@ pub fn show_groups(groups: &[Value], out: &mut Out) -> CliResult {
     let mut table = Table::new(&["group", "queue", "pending>", "oldest pending>", "lagging partitions>"]);
     for group in groups {
         let mark = restriction(group).map(|word| format!(" ({word})")).unwrap_or_default();
+        let filtered = if group["where"].is_object() { " (filtered)" } else { "" };
         table.row([
-            group_argument(&text_of(&group["name"])).to_owned() + &mark,
+            group_argument(&text_of(&group["name"])).to_owned() + &mark + filtered,
             text_of(&group["queueName"]),
             count(&group["totalLag"]),
             duration(&group["maxTimeLag"]),

@@ -9,6 +9,7 @@ mod contexts;
 mod dead_letters;
 mod doctor;
 mod erase;
+mod filter;
 mod group;
 mod jobs;
 mod keys;
@@ -188,7 +189,7 @@ enum Task {
     Erase(erase::Erase),
     /// List consumer groups with their lag
     Groups(listings::Groups),
-    /// Show, pause, resume or delete a consumer group, or retry its jobs
+    /// Show, pause, resume, filter or delete a consumer group, or retry its jobs
     #[command(
         after_help = "Examples:\n  regent group billing --pause\n  regent group mailer --retry --all\n  regent group mailer --dead-letter --id mail-7\n  regent group billing --queue orders --delete"
     )]

@@ -18,7 +18,7 @@ use super::lease::Lease;
 use super::program::{Ended, Program};
 use super::retry_delays::RetryDelays;
 use super::supervisor::GRACE;
-use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
+use super::{Message, Outcome, POLL_INTERVAL_MIN, Received, Subscription, receive, rejection};
 use crate::broker::ack::retries::AskedLimit;
 use crate::broker::catalog::options::DELIVERIES_MAX;
 use crate::cli::client::{Backoff, Broker};
@@ -226,9 +226,9 @@ impl Session<'_> {
             self.polling.update(|polling| polling + 1);
             let popped = self.pop(batch).await;
             self.polling.update(|polling| polling - 1);
-            let received = popped.as_ref().map_or(0, |messages| messages.len() as u64);
+            let received = popped.as_ref().map_or(0, |popped| popped.messages.len() as u64);
             self.unreserved.update(|left| left + batch.saturating_sub(received));
-            let messages = match popped {
+            let Received { messages, has_unread } = match popped {
                 Err(failure) if failure.is_transient() => {
                     if !self.is_disconnected.replace(true) {
                         note(&format!("Cannot receive messages, and will keep trying: {failure}"));
@@ -249,7 +249,7 @@ impl Session<'_> {
                 self.busy.update(|busy| busy - 1);
                 self.idle_since.set(Instant::now());
                 handled?;
-            } else if self.is_idle(started) {
+            } else if !has_unread && self.is_idle(started) {
                 break;
             } else {
                 sleep_until(started + POLL_INTERVAL_MIN).await;
@@ -270,7 +270,7 @@ impl Session<'_> {
         message.and_then(|message| message.lease_seconds).or(self.options.lease).unwrap_or(LEASE_SECONDS)
     }
 
-    async fn pop(&self, batch: u64) -> CliResult<Vec<Message>> {
+    async fn pop(&self, batch: u64) -> CliResult<Received> {
         let wait = self.options.idle.map_or(POLL, |idle| idle.min(POLL));
         let given_up = async {
             self.stop.cancelled().await;
@@ -278,8 +278,8 @@ impl Session<'_> {
         };
         let target = format!("{}&workerAgeMs={}", self.target, self.started.elapsed().as_millis());
         tokio::select! {
-            popped = receive(self.broker, &target, batch, wait, Some(self.lease_seconds(None))) => popped,
-            () = given_up => Ok(Vec::new()),
+            popped = receive(self.broker, &self.options.subscription, &target, batch, wait, Some(self.lease_seconds(None))) => popped,
+            () = given_up => Ok(Received::default()),
         }
     }
 

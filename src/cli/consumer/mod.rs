@@ -19,10 +19,12 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query, with_raw};
+use super::filter::{Condition, condition, conditions_of, filter_of};
 use super::names;
 use super::output::{CliResult, Failure, json_line, message_line, shell_word};
 use super::values::{Position, instant, milliseconds, timestamp};
 use crate::broker::ack::retries::AskedLimit;
+use crate::ids::QUEUE_MODE_GROUP;
 use receipt::Receipt;
 
 /// The shortest time between two pops that return nothing.
@@ -56,6 +58,10 @@ struct Subscription {
     /// Receive only the newest message of each partition, and skip the older ones. The group's first pop fixes this choice
     #[arg(long, requires = "group")]
     newest_only: bool,
+    /// Receive only the messages whose header has this value, and skip the others for the whole group. A final * matches any
+    /// rest. Repeat the option for further values or headers. The group's first pop stores the filter, and regent group changes it
+    #[arg(long = "where", conflicts_with = "newest_only", value_name = "HEADER=VALUE", value_parser = condition)]
+    conditions: Vec<Condition>,
 }
 
 impl Subscription {
@@ -73,6 +79,7 @@ impl Subscription {
             return Err(Failure::Usage("Without --group, --from can only be start.".to_owned()));
         }
         let partition = self.partition.as_deref().map(|name| format!("/partition/{}", escaped(name)));
+        let filter = filter_of(&self.conditions)?.map(|filter| filter.to_string());
         let parameters = query(&[
             ("namespace", self.namespace.as_deref()),
             ("task", self.task.as_deref()),
@@ -82,9 +89,22 @@ impl Subscription {
             ("guardStart", self.from.is_none().then_some("true")),
             ("conflation", Some(if self.newest_only { "true" } else { "false" })),
             ("strictConflation", Some("true")),
+            ("where", filter.as_deref()),
+            // A pop that has only skipped messages must not look like an empty queue.
+            ("reportUnfinished", filter.is_some().then_some("true")),
         ]);
         let queue = self.queue.as_deref().map(|name| format!("/queue/{}", escaped(name)));
         Ok(format!("/api/v1/pop{}{}{parameters}", queue.unwrap_or_default(), partition.unwrap_or_default()))
+    }
+
+    /// Takes the filter of an existing group, if the caller may list it.
+    async fn adopt_filter(&mut self, broker: &Broker) {
+        let Some(queue) = self.queue.as_deref() else { return };
+        let groups = names::groups(broker, Some(queue)).await.unwrap_or_default();
+        let name = self.group.as_deref().unwrap_or(QUEUE_MODE_GROUP);
+        if let Some(group) = groups.iter().find(|group| group["name"] == name) {
+            self.conditions = conditions_of(&group["where"]);
+        }
     }
 
     /// Returns a message for the user if no queue matches. It fails only if the broker is unreachable, because a
@@ -182,14 +202,23 @@ impl Message {
     }
 }
 
+/// The result of one pop.
+#[derive(Debug, Default)]
+struct Received {
+    messages: Vec<Message>,
+    /// Whether the broker has found none yet, but has more messages to read.
+    has_unread: bool,
+}
+
 /// Leases up to `batch` messages. `lease` is the lease time in seconds, if it differs from the queue's.
 async fn receive(
     broker: &Broker,
+    subscription: &Subscription,
     target: &str,
     batch: u64,
     wait: Duration,
     lease: Option<u64>,
-) -> CliResult<Vec<Message>> {
+) -> CliResult<Received> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Popped {
@@ -199,13 +228,16 @@ async fn receive(
         conflation: bool,
         #[serde(default)]
         conflation_conflict: bool,
+        #[serde(default)]
+        filtered: bool,
+        unfinished: Option<String>,
     }
     let lease = lease.map(|seconds| format!("&leaseSeconds={seconds}")).unwrap_or_default();
     let wait = if wait.is_zero() { String::new() } else { format!("&wait=true&timeout={}", wait.as_millis().max(1)) };
     // Only a pop with `details` learns that the broker has lost its database, instead of finding no messages.
     let path = format!("{target}&batch={batch}&partitions={batch}{wait}{lease}&details=true");
     let popped: Option<Popped> = broker.call(Method::GET, &path, None).await?;
-    let Some(popped) = popped else { return Ok(Vec::new()) };
+    let Some(popped) = popped else { return Ok(Received::default()) };
     if popped.conflation_conflict {
         let why = if popped.conflation {
             "The consumer group skips all but the newest message of each partition. Pass --newest-only to keep skipping, \
@@ -215,7 +247,16 @@ async fn receive(
         };
         return Err(Failure::Failed(why.to_owned()));
     }
-    Ok(popped.messages.into_iter().map(|message| Message { lease_seconds: popped.lease_seconds, ..message }).collect())
+    if !subscription.conditions.is_empty() && !popped.filtered && !popped.messages.is_empty() {
+        Outcome::not_started()
+            .report(broker, &popped.messages.iter().map(Message::receipt).collect::<Vec<_>>())
+            .await?;
+        return Err(Failure::Failed("This broker does not support --where. Upgrade all brokers first.".to_owned()));
+    }
+    let has_unread = popped.unfinished.as_deref() == Some("arriving");
+    let messages =
+        popped.messages.into_iter().map(|message| Message { lease_seconds: popped.lease_seconds, ..message });
+    Ok(Received { messages: messages.collect(), has_unread })
 }
 
 /// The status, error and redelivery delay that an ack reports for its messages.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use hyper::StatusCode;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
@@ -35,8 +36,8 @@ pub struct Pop {
 }
 
 impl Pop {
-    pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
-        let target = self.subscription.target()?;
+    pub async fn run(mut self, broker: &Broker, out: &mut Out) -> CliResult {
+        let mut target = self.subscription.target()?;
         // Check that the queue exists first, because a pop would create it.
         if let Some(missing) = self.subscription.missing_queue(broker).await? {
             return Err(Failure::Failed(missing));
@@ -44,7 +45,17 @@ impl Pop {
         if let Some(created) = self.subscription.new_group(broker).await {
             note(&created);
         }
-        let messages = self.wait_for_messages(broker, &target).await?;
+        let messages = match self.wait_for_messages(broker, &target).await {
+            // Unlike a worker, this command uses the filter that its group has.
+            Err(failure)
+                if failure.status() == Some(StatusCode::CONFLICT) && self.subscription.conditions.is_empty() =>
+            {
+                self.subscription.adopt_filter(broker).await;
+                target = self.subscription.target()?;
+                self.wait_for_messages(broker, &target).await?
+            }
+            messages => messages?,
+        };
         if messages.is_empty() {
             note(
                 "No messages are available. The group has none left, or they are leased, delayed, paused, over a limit \
@@ -74,7 +85,8 @@ impl Pop {
         let (mut poll, mut backoff) = (POLL_MAX, Backoff::default());
         loop {
             let sent = Instant::now();
-            match receive(broker, target, self.count, left().min(poll), self.lease).await {
+            let received = receive(broker, &self.subscription, target, self.count, left().min(poll), self.lease).await;
+            match received.map(|received| received.messages) {
                 result if left().is_zero() => return result,
                 Ok(messages) if messages.is_empty() => {
                     backoff = Backoff::default();

@@ -280,6 +280,9 @@ fn facts(queue: &Queue, totals: Option<&GroupTotals>) -> Html {
             @if queue.options.max_messages_per_second > 0 { div { dt { "Rate limit" } dd { (count(queue.options.max_messages_per_second.into())) "/s" } } }
             @if slots > 0 { div { dt { "Concurrency per partition" } dd { (slots) } } }
             @if per_second > 0.0 { div { dt { "Rate per partition" } dd { (per_second) "/s" } } }
+            @if let Some(filter) = totals.and_then(|group| group.filter.as_deref()) {
+                div { dt title="The group receives only the messages with these headers." { "Filter" } dd #filter { (filter) } }
+            }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
         }
     }

@@ -40,6 +40,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
                                 a class={ "cut state " (state.into_str()) } title=(group.group) href=(link("group", &[("queue", &group.queue), ("name", &group.group)])) {
                                     (group_name(&group.group)) span.said { ", " (status_text) }
                                 }
+                                @if let Some(filter) = &group.filter { span.dim.cut title=(filter) { "Only " (filter) } }
                                 span.dim.brief { "Queue " (group.queue) }
                             }
                             td.r2 { a.cut.narrow title=(group.queue) href=(link("queue", &[("name", &group.queue), ("group", &group.group)])) { (group.queue) } }

@@ -1,6 +1,6 @@
 //! Routes that list consumer groups with their positions and lag.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use axum::extract::Path;
@@ -66,6 +66,9 @@ models! {
         subscription_timestamp: Option<Time>,
         subscription_created_at: Option<Time>,
         conflation: bool,
+        /// The values that the headers of the group's messages must have. Absent if it receives all messages.
+        #[serde(rename = "where", skip_serializing_if = "Option::is_none")]
+        filter: Option<BTreeMap<String, Vec<String>>>,
         /// Present if this group is paused on the queue.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         paused: bool,
@@ -260,6 +263,7 @@ fn row_of<'a>(totals: &'a GroupTotals, consumers: Option<GroupConsumers<'a>>) ->
         subscription_timestamp: totals.subscribed_at.map(Time::millis),
         subscription_created_at: totals.registered_at.map(Time::millis),
         conflation: totals.conflation,
+        filter: totals.filter.as_deref().and_then(|text| serde_json::from_str(text).ok()),
         paused: totals.is_group_paused,
         limited: totals.is_limited(),
         full_partitions: Some(totals.full_partitions).filter(|partitions| *partitions > 0),

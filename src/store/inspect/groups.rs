@@ -120,6 +120,8 @@ pub struct GroupTotals {
     pub registered_at: Option<DateTime<Utc>>,
     /// Whether the group reads only the newest message of each partition.
     pub conflation: bool,
+    /// The group's filter, as JSON.
+    pub filter: Option<String>,
 }
 
 /// The job that has run longest among those that have blocked their partition for a minute, or else among all.

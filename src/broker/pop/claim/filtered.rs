@@ -75,7 +75,7 @@ pub async fn refuse_filter(
     };
     let text = format!(
         "{name} has {has} on queue {}, but this consumer has {asked}. Use the same where, use another group, or change the \
-         group's filter with the client's setFilter or with regent group filter",
+         group's filter with the client's setFilter or with regent group --where",
         queue.name
     );
     Err(BrokerError::FilterMismatch { text, stored: stored.map(Box::new) })

@@ -9,6 +9,7 @@ SELECT s.group_id, g.name AS group_name, q.name AS queue_name, g.queue_id, q.ten
   q.paused_at IS NOT NULL AS is_paused, g.name = ANY (q.paused_groups) AS is_group_paused, q.ordered AS is_ordered,
   q.max_concurrency, q.max_messages_per_second, q.max_concurrency_per_partition > 0 OR q.max_rate_per_partition > 0 AS limits_partitions,
   greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, g.mode, g.subscribed_at, g.registered_at, g.conflation,
+  g.filter,
   (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances
    WHERE group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) IS TRUE AS has_used_limit,
   s.waiting_at IS NOT NULL AND EXISTS (SELECT FROM queen.label_pops(q, g.name)) AS pops_by_label,
