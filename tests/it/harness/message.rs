@@ -86,6 +86,7 @@ pub struct Popped {
     pub priority: Option<i64>,
     pub higher_priority: Option<i64>,
     pub acks_may_wait: Option<bool>,
+    pub filtered: Option<bool>,
 }
 
 /// The sizes that the broker chose.

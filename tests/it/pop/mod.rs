@@ -10,6 +10,7 @@ mod cursor_rows;
 mod discovery;
 mod discovery_cost;
 mod discovery_feeds;
+mod filters;
 mod first_contact;
 mod given_back;
 mod hand_over;
