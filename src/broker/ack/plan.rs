@@ -1,8 +1,8 @@
 //! Groups the items of an ack request by partition and lease. This module does no I/O.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use smallvec::SmallVec;
 
 use super::item::{AckError, AckItem, AckItemResult, AckTarget, PresentedLease};
@@ -113,7 +113,7 @@ impl Lanes {
         let lanes = &mut self.lanes;
         *self.group_of.entry((partition, lease)).or_insert_with(|| {
             let lane = *self.lane_of.entry(partition).or_insert_with(|| {
-                lanes.push(Vec::new());
+                lanes.push(Vec::with_capacity(1));
                 lanes.len() - 1
             });
             lanes[lane].push(group());

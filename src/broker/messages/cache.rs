@@ -104,7 +104,8 @@ impl SegmentCache {
         }
         shard.bytes += bytes;
         shard.order.push_back(segment.partition);
-        shard.partitions.entry(segment.partition).or_default().push_back(segment);
+        // In a fleet, most partitions have one segment here, and the default capacity would be four.
+        shard.partitions.entry(segment.partition).or_insert_with(|| VecDeque::with_capacity(1)).push_back(segment);
     }
 
     /// Returns the cached segments for the offset range `span`, or `None` if one is missing. It stops after the segment

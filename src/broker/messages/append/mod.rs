@@ -18,11 +18,11 @@ mod tails;
 mod without_lock;
 
 use std::cell::LazyCell;
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use chrono::{DateTime, Utc};
+use foldhash::HashSet;
 
 pub use creation::PartitionCreation;
 pub(in crate::broker) use creation::retry_on_creation_conflict;
@@ -258,7 +258,7 @@ fn update_caches(
     let stored = LazyCell::new(|| segments.iter().map(|segment| segment.partition).collect::<HashSet<_>>());
     // Skip the key hashes of queues that do not deduplicate. If deduplication is switched on later, they are read from
     // the database.
-    let mut unprobed = HashSet::new();
+    let mut unprobed = HashSet::default();
     for partition in partitions.iter().flatten() {
         if partition.window().is_zero() {
             unprobed.insert(partition.id());
