@@ -4,7 +4,6 @@ pub mod filters;
 pub mod groups;
 pub mod holders;
 pub mod labels;
-pub(in crate::store) mod new_rows;
 pub mod owners;
 pub mod pauses;
 pub mod profile;
