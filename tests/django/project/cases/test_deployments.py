@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from datetime import timedelta
 from unittest import mock
 
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.tasks import default_task_backend
+from regent_client import MissingPermissionError, Queue
 from regent_client.django import _declarations, _handler
 from regent_client.django.testing import BrokerTestCase
 from shop import tasks
@@ -86,6 +87,15 @@ class ChangedQueues(BrokerTestCase):
             regent.request("DELETE", "/api/v1/resources/queues/default/messages")
             wait_until(lambda: "now has ordered=True" in output.getvalue())
         self.assertNotIn("ordered", queue_options())
+
+    def test_a_worker_needs_the_permission_to_manage_only_for_its_own_options(self) -> None:
+        tasks.note.enqueue("served")
+        with mock.patch.object(Queue, "declare", side_effect=MissingPermissionError("the token lacks manage:default", "manage:default")):
+            with options(QUEUE_OPTIONS={"default": {"retry_limit": 7}}):
+                self.assertRaisesRegex(CommandError, "manage:default", work)
+            with running_worker(3600) as output:
+                wait_until(notes)
+        self.assertIn("cannot have ordered=False yet, so the worker keeps trying: the token lacks manage:default", output.getvalue())
 
     def test_a_queue_that_becomes_ordered_loses_its_limits_per_partition(self) -> None:
         for declared in ({"max_rate_per_partition": "30/min"}, {"ordered": True}):
