@@ -17,6 +17,7 @@ from ledger import psql
 from ports import free_port
 
 README, GUIDE = "clients/go/README.md", "docs/guides/telemetry.md"
+TELEMETRY = packages.ROOT / "examples/telemetry/main.go"
 ADDRESS = "git.example/regent.git"
 
 
@@ -57,10 +58,11 @@ def outside_program(page: str, from_git: bool) -> Path:
 
 
 def guide_program() -> Path:
-    """The guide's blocks are one file. The README's other blocks are compiled with pgx 4, and their test is run."""
+    """The guide's blocks must be parts of its program. The README's other blocks are compiled with pgx 4, and their test is run."""
     folder = go_client.workspace() / "src/manual"
     fragments = "\n".join(blocks(README, "go")[1:])
-    for name, text in (("telemetry", "\n".join(blocks(GUIDE, "go"))), ("fragments", f"{FRAGMENTS_SETUP}\n{fragments}")):
+    expect("blocks that the program lacks", [text for text in blocks(GUIDE, "go") if text not in TELEMETRY.read_text()], [])
+    for name, text in (("telemetry", TELEMETRY.read_text()), ("fragments", f"{FRAGMENTS_SETUP}\n{fragments}")):
         (folder / name).mkdir(parents=True, exist_ok=True)
         (folder / name / ("main_test.go" if name == "fragments" else "main.go")).write_text(text)
     (folder / "go.mod").write_text(re.sub("module .*", "module manual", (packages.ROOT / "clients/go/go.mod").read_text()))
