@@ -161,18 +161,6 @@ use messages::created::CreatedPartitions;
 use row_addresses::RowAddresses;
 use survey::Survey;
 
-/// Ends a `WHERE` clause with the equivalent of `$column = $value`, written as a backward index scan for one row.
-/// `$column` must be the last column of the index.
-///
-/// A long transaction makes PostgreSQL keep the dead versions of frequently updated rows, and a lookup with `=` reads
-/// them all. A backward scan usually finds the live version first (docs/internals/decisions/storage.md).
-macro_rules! newest {
-    ($column:literal, $value:literal) => {
-        concat!(" ", $column, " BETWEEN ", $value, " AND ", $value, " ORDER BY ", $column, " DESC LIMIT 1 ")
-    };
-}
-use newest;
-
 /// The connection pools of one migrated database. Clones share the pools.
 #[derive(Clone, Debug)]
 pub struct Store {

@@ -12,10 +12,11 @@ use sqlx::FromRow;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
+use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{AppendTx, Span};
-use crate::store::{Store, newest};
+use crate::store::statement::sql_file;
 
 const STATEMENT: &str = "group replays";
 
@@ -61,116 +62,10 @@ pub struct Skip {
     pub lease: Option<LeaseId>,
 }
 
-/// SQL that moves cursors past messages that were replayed for a different consumer group. Returns the queue of each
-/// moved cursor.
-///
-/// The query `$cursors` returns rows of (partition, group, offset to skip, lease). A cursor moves only if that offset
-/// is still its next message. If more such messages follow directly, it skips up to 10,000 of them too.
-///
-/// A lease can span skipped messages, so the cursor's retry count, retry delay and expired lease belong to a later
-/// message, and are kept. As in a claim, the count is reset if retention has deleted its message. It is also reset if a
-/// skipped message was removed under the group's lease, because the consumer may have failed it afterwards. If the
-/// next message is the one that failed, that delivery counts as its first attempt.
-macro_rules! skip_sql {
-    ($cursors:literal) => {
-        concat!(
-            "WITH u (partition_id, group_id, first, worker_id) AS MATERIALIZED (", $cursors, "), \
-             held AS MATERIALIZED ( \
-               SELECT l.place, u.first, u.worker_id, r.last, g.queue_id FROM u \
-               CROSS JOIN LATERAL (SELECT name, conflation, queue_id FROM queen.consumer_groups WHERE id = u.group_id AND NOT fenced OFFSET 0) g \
-               CROSS JOIN LATERAL (SELECT log_start FROM queen.log_partitions WHERE", newest!("id", "u.partition_id"), ") p \
-               CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
-                 WHERE greatest(committed + 1, p.log_start) = u.first AND handed_out IS NULL \
-                   AND (worker_id IS NULL OR worker_id = u.worker_id OR lease_expires_at <= clock_timestamp()) \
-                   AND partition_id = u.partition_id AND", newest!("group_id", "u.group_id"), "FOR NO KEY UPDATE SKIP LOCKED) l \
-               CROSS JOIN LATERAL ( \
-                 WITH RECURSIVE run (last) AS ( \
-                   SELECT u.first UNION ALL \
-                   SELECT run.last + 1 FROM run WHERE run.last < u.first + 10000 AND ( \
-                     SELECT coalesce(queen.hides(group_name, hidden_from, g.name), is_superseded AND g.conflation) FROM queen.group_replays \
-                     WHERE partition_id = u.partition_id AND log_offset = run.last + 1)) \
-                 SELECT max(last) AS last FROM run WHERE l.place IS NOT NULL) r) \
-             UPDATE queen.log_consumers c SET committed = h.last, total_consumed = c.total_consumed + (h.last - c.committed), \
-               batch_retry_count = CASE WHEN h.first > c.committed + 1 OR EXISTS (SELECT FROM queen.group_replays \
-                   WHERE partition_id = c.partition_id AND log_offset BETWEEN h.first AND h.last AND c.group_id = ANY (leased_to)) \
-                 THEN 0 ELSE c.batch_retry_count END, \
-               expired_ends = CASE WHEN c.batch_end > h.last AND c.worker_id IS DISTINCT FROM h.worker_id \
-                   AND NOT queen.is_auto_ack_lease(c.worker_id) \
-                 THEN c.expired_ends || c.batch_end ELSE c.expired_ends END, \
-               batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, \
-               lease_acquired_at = CASE WHEN c.not_before IS NOT NULL THEN c.lease_acquired_at END, \
-               last_error = CASE WHEN queen.error_offset(c.last_error) > h.last THEN c.last_error END, \
-               (attempts, attempt_start, attempt_end) = (SELECT 1, h.last + 1, h.last + 1 \
-                 WHERE c.batch_retry_count > 0 AND queen.error_offset(c.last_error) = h.last + 1) \
-             FROM held h WHERE c.ctid = h.place RETURNING h.queue_id"
-        )
-    };
-}
-
-// Checks up to `$1` messages that were replayed for a single group. Returns the cursors of other groups that have
-// reached one of these messages and must skip it.
-//
-// A message that some group has not reached yet is checked again at growing intervals. For consecutive replayed
-// messages, this applies only to the first, because a cursor skips them together. All other replayed messages are
-// checked daily, in case a cursor has moved backwards or retention has deleted the message.
-const CHECK: &str = concat!(
-    "WITH due AS MATERIALIZED ( \
-       SELECT ctid AS place, partition_id, log_offset, group_name, hidden_from, is_superseded, noted_at FROM queen.group_replays \
-       WHERE check_at <= statement_timestamp() ORDER BY check_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
-     stored AS MATERIALIZED ( \
-       SELECT d.*, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at \
-       FROM due d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
-    newest!("id", "d.partition_id"),
-    ") p WHERE p.log_start <= d.log_offset OR (SELECT fenced FROM queen.queues WHERE id = p.queue_id)), \
-     behind AS MATERIALIZED ( \
-       SELECT p.place, p.partition_id, p.log_offset, p.group_name, p.hidden_from, c.group_id, \
-         greatest(c.committed + 1, p.log_start) = p.log_offset AS has_arrived \
-       FROM stored p CROSS JOIN queen.positions(p.queue_id, p.id, p.log_start, p.last_offset, p.last_write_at) c WHERE c.committed < p.log_offset \
-         AND (SELECT coalesce(queen.hides(p.group_name, p.hidden_from, name), conflation AND p.is_superseded) FROM queen.consumer_groups WHERE id = c.group_id)), \
-     awaited AS MATERIALIZED ( \
-       SELECT place FROM behind b WHERE has_arrived OR NOT coalesce(( \
-         SELECT group_name IS NOT DISTINCT FROM b.group_name AND hidden_from IS NOT DISTINCT FROM b.hidden_from FROM queen.group_replays \
-         WHERE partition_id = b.partition_id AND log_offset = b.log_offset - 1), group_name IS NULL AND hidden_from IS NULL)), \
-     postponed AS ( \
-       UPDATE queen.group_replays r SET check_at = statement_timestamp() + CASE WHEN r.ctid IN (SELECT place FROM awaited) \
-         THEN least(greatest((statement_timestamp() - r.noted_at) / 2, interval '200 milliseconds'), interval '1 day') \
-         ELSE interval '1 day' END \
-       WHERE r.ctid = ANY (ARRAY(SELECT place FROM stored))), \
-     deleted AS ( \
-       DELETE FROM queen.group_replays WHERE ctid = ANY (ARRAY(SELECT place FROM due EXCEPT SELECT place FROM stored))) \
-     SELECT partition_id, group_id, log_offset FROM behind b \
-     WHERE has_arrived AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = b.group_id)"
-);
-
-// Offsets have no gaps, so an offset without a row in `queen.group_replays` is a message that a producer has pushed. In
-// another partition than the dead letter's own, the commit times decide which messages are later.
-const PLAN: &str = concat!(
-    "SELECT (SELECT conflation FROM queen.consumer_groups WHERE queue_id = u.queue_id AND name = d.group_name) IS TRUE AS conflates, \
-       CASE WHEN d.partition_id = u.partition_id THEN d.group_name END AS failed_group, \
-       CASE WHEN d.partition_id = u.partition_id THEN coalesce(earlier.first_offset, d.log_offset) END AS first_offset, \
-       (earlier.is_superseded IS TRUE OR ( \
-         WITH RECURSIVE run (last, steps) AS ( \
-           SELECT CASE WHEN d.partition_id = u.partition_id THEN d.log_offset ELSE ( \
-             SELECT queen.last_skipped(id, log_start, last_offset, d.message_created_at + interval '1 microsecond', NULL, NULL) \
-             FROM queen.log_partitions WHERE",
-    newest!("id", "u.partition_id"),
-    ") END, 0 UNION ALL \
-           SELECT run.last + 1, run.steps + 1 FROM run WHERE run.steps < 10000 AND ( \
-             SELECT true FROM queen.group_replays WHERE partition_id = u.partition_id AND log_offset = run.last + 1)) \
-         SELECT max(last) < u.last_offset FROM run)) IS TRUE AS is_superseded \
-     FROM unnest($1::uuid[], $2::int[], $3::bigint[], $4::bigint[]) WITH ORDINALITY AS u (id, queue_id, partition_id, last_offset, nth) \
-     LEFT JOIN LATERAL (SELECT partition_id, log_offset, group_name, message_created_at FROM queen.dead_letters \
-       WHERE id = u.id OFFSET 0) d ON true \
-     LEFT JOIN LATERAL (SELECT first_offset, is_superseded FROM queen.group_replays \
-       WHERE partition_id = u.partition_id AND log_offset = CASE WHEN d.partition_id = u.partition_id THEN d.log_offset END \
-       OFFSET 0) earlier ON true \
-     ORDER BY u.nth"
-);
-
 impl AppendTx {
     /// Returns one entry for each dead letter and destination. The caller must have locked both.
     pub async fn plan_replays(&mut self, replays: &[(Uuid, &LockedPartition)]) -> StoreResult<Vec<PlannedReplay>> {
-        sqlx::query_as(PLAN)
+        sqlx::query_as(sql_file!("plan_replays"))
             .bind(replays.iter().map(|(letter, _)| *letter).collect::<Vec<_>>())
             .bind(replays.iter().map(|(_, to)| to.key.queue.0).collect::<Vec<_>>())
             .bind(replays.iter().map(|(_, to)| to.id.0).collect::<Vec<_>>())
@@ -186,12 +81,6 @@ impl AppendTx {
         let insert = "INSERT INTO queen.group_replays (partition_id, log_offset, group_name, failed_group, first_offset, is_superseded, check_at) \
              SELECT *, now() + CASE WHEN group_name IS NULL THEN interval '1 day' ELSE interval '0' END \
              FROM unnest($1::bigint[], $2::bigint[], $3::text[], $4::text[], $5::bigint[], $6::bool[]) AS r (partition_id, log_offset, group_name)";
-        let skip = skip_sql!(
-            "SELECT r.partition_id, c.group_id, r.log_offset, NULL::uuid \
-             FROM unnest($1::bigint[], $2::bigint[], $3::text[]) AS r (partition_id, log_offset, group_name) \
-             CROSS JOIN LATERAL (SELECT group_id FROM queen.log_consumers WHERE partition_id = r.partition_id OFFSET 0) c \
-             WHERE (SELECT name FROM queen.consumer_groups WHERE id = c.group_id) <> r.group_name"
-        );
         let with_places = |sql: &'static str| {
             sqlx::query(sql)
                 .bind(replays.iter().map(|replay| replay.partition.0).collect::<Vec<_>>())
@@ -206,7 +95,8 @@ impl AppendTx {
             .timed(STATEMENT)
             .await?;
         if replays.iter().any(|replay| replay.group_name.is_some()) {
-            with_places(skip).execute(&mut *self.tx).timed(STATEMENT).await?;
+            let skip = with_places(sql_file!("skip_replays")).bind(None::<Vec<i32>>).bind(None::<Vec<Uuid>>);
+            skip.execute(&mut *self.tx).timed(STATEMENT).await?;
         }
         Ok(())
     }
@@ -222,15 +112,15 @@ impl Store {
 
     /// Moves cursors past messages that were replayed for a different group. Returns the queue of each moved cursor.
     pub async fn skip_group_replays(&self, skips: &[Skip]) -> StoreResult<Vec<QueueId>> {
-        let queues: Vec<i32> =
-            sqlx::query_scalar(skip_sql!("SELECT * FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::uuid[])"))
-                .bind(skips.iter().map(|skip| skip.partition.0).collect::<Vec<_>>())
-                .bind(skips.iter().map(|skip| skip.group.0).collect::<Vec<_>>())
-                .bind(skips.iter().map(|skip| skip.offset.0).collect::<Vec<_>>())
-                .bind(skips.iter().map(|skip| skip.lease.map(|lease| lease.0)).collect::<Vec<_>>())
-                .fetch_all(&self.pool)
-                .timed(STATEMENT)
-                .await?;
+        let queues: Vec<i32> = sqlx::query_scalar(sql_file!("skip_replays"))
+            .bind(skips.iter().map(|skip| skip.partition.0).collect::<Vec<_>>())
+            .bind(skips.iter().map(|skip| skip.offset.0).collect::<Vec<_>>())
+            .bind(None::<Vec<Option<&str>>>)
+            .bind(skips.iter().map(|skip| skip.group.0).collect::<Vec<_>>())
+            .bind(skips.iter().map(|skip| skip.lease.map(|lease| lease.0)).collect::<Vec<_>>())
+            .fetch_all(&self.pool)
+            .timed(STATEMENT)
+            .await?;
         Ok(queues.into_iter().map(QueueId).collect())
     }
 
@@ -299,7 +189,7 @@ impl Store {
     /// Checks up to `rows_max` messages that were replayed for a single group. Returns the cursors of other groups that
     /// must now skip one of them. Also schedules the next checks, and forgets messages that have been deleted.
     pub async fn check_group_replays(&self, rows_max: i64) -> StoreResult<Vec<Skip>> {
-        sqlx::query_as(CHECK).bind(rows_max).fetch_all(&self.claims).timed(STATEMENT).await
+        sqlx::query_as(sql_file!("check_replays")).bind(rows_max).fetch_all(&self.claims).timed(STATEMENT).await
     }
 
     /// The time until `check_group_replays` next has work. `None` if the log has no replays.
