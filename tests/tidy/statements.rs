@@ -18,6 +18,14 @@ const MACROS: &str = "
     database/connection.rs:await_standby database/generation.rs:read_schema sequences.rs:latest_version
     inspect/traces.rs:within_bytes kv.rs:read_with statistics/minutes.rs:purge";
 
+/// The files with `\if` lines. They run so often that even the unused branches of a plan would cost too much.
+const WITH_VARIANTS: [&str; 4] = [
+    "acks/sql/settle.sql",
+    "claims/sql/claim_guarded.sql",
+    "statistics/sql/count.sql",
+    "unordered/sql/read_leases.sql",
+];
+
 fn is_in_store(source: &Source) -> bool {
     source.under("src/store/") && !source.is_test()
 }
@@ -132,6 +140,8 @@ fn each_statement_file_names_its_parameters() {
     for file in statement_files("src/store") {
         assert!(file.text.starts_with("--"), "{} needs a header that says what it does", file.path);
         assert_eq!(unnamed_parameters(&file.text), Vec::<String>::new(), "{}", file.path);
+        let may_vary = WITH_VARIANTS.iter().any(|listed| file.path.ends_with(listed));
+        assert_eq!(file.text.contains("\\if :"), may_vary, "{}: write branches that parameters select", file.path);
     }
     assert_eq!(unnamed_parameters("-- $1 id, $3 name\nSELECT $1, -- $4\n-- $12 size\n$12"), ["$12", "$3"]);
 }
