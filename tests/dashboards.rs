@@ -294,34 +294,29 @@ fn every_alert_has_a_runbook() {
     }
 }
 
+/// Routes and statements are too many to list, and queues have names of their own.
 #[test]
-fn the_table_of_metrics_is_right_about_kinds_and_labels() {
+fn the_table_of_metrics_is_right_about_kinds_labels_and_values() {
     let table = read("docs/reference/metrics.md");
     for metric in ALL {
-        let labels: Vec<String> = metric.labels.iter().map(|(key, _)| format!("`{key}`")).collect();
-        let kind = format!("{:?}", metric.kind).to_lowercase();
-        let start = format!("| `{}` | {kind} | {} |", metric.name, labels.join(", "));
-        assert!(table.contains(&start), "docs/reference/metrics.md: no row {start}");
-    }
-    assert_eq!(undeclared(&rows_of(&table)), Vec::<String>::new());
-}
-
-/// Routes and statements are too many for a table, and queues have names of their own: it says so.
-#[test]
-fn the_table_of_labels_has_every_value() {
-    let table = read("docs/reference/metrics.md");
-    let rows: Vec<&str> = table.lines().skip_while(|line| *line != "## Labels").collect();
-    for metric in ALL {
-        for (label, values) in
-            metric.labels.iter().filter(|(label, _)| !["route", "statement", "queue"].contains(label))
-        {
-            let (start, name) = (format!("| `{label}` |"), format!("`{}`", metric.name));
-            let row = rows.iter().find(|row| row.starts_with(&start) && row.contains(&name));
-            let is_missing = |value: &&&str| !row.is_some_and(|row| row.contains(&format!("`{value}`")));
-            let missing: Vec<_> = values.iter().filter(is_missing).collect();
-            assert!(missing.is_empty(), "docs/reference/metrics.md: {label} of {} lacks {missing:?}", metric.name);
+        let start = format!("| `{}` | {} |", metric.name, format!("{:?}", metric.kind).to_lowercase());
+        let row = table.lines().find(|row| row.starts_with(&start));
+        let row = row.unwrap_or_else(|| panic!("docs/reference/metrics.md: no row {start}"));
+        let documented: Vec<&str> = row.split("<br>").skip(1).collect();
+        assert_eq!(documented.len(), metric.labels.len(), "docs/reference/metrics.md: the labels of {}", metric.name);
+        for ((label, values), text) in metric.labels.iter().zip(documented) {
+            assert!(
+                text.starts_with(&format!("`{label}`")),
+                "docs/reference/metrics.md: {} lacks {label}",
+                metric.name
+            );
+            if !["route", "statement", "queue"].contains(label) {
+                let missing: Vec<_> = values.iter().filter(|value| !text.contains(&format!("`{value}`"))).collect();
+                assert!(missing.is_empty(), "docs/reference/metrics.md: {label} of {} lacks {missing:?}", metric.name);
+            }
         }
     }
+    assert_eq!(undeclared(&rows_of(&table)), Vec::<String>::new());
 }
 
 /// The prose above the tables names families that are left out.
