@@ -72,7 +72,7 @@ const HOT: &[(&str, &str)] = &[
     ("changed labels", "labelled_by"),
     ("acks by position", "SET committed = c.batch_end"),
     ("acks by hash", "low.lo, span.hi"),
-    ("transactions", "CASE WHEN c.partition_id IS NOT NULL"),
+    ("transactions", "pg_current_xact_id()::text FROM queen.write_cursors"),
     ("extending a lease", "extended AS"),
     ("due queues", "FROM queen.retention_queues WHERE kind = $1"),
     ("due lists", "l.before < $3"),
