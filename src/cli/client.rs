@@ -233,6 +233,7 @@ impl Broker {
             text: format!("{why} ({status})"),
             status,
             retry_after: seconds.map(Duration::from_secs),
+            body: Box::new(problem),
         })
     }
 

@@ -65,13 +65,18 @@ pub struct Group {
 impl Group {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         reject_verb("group", &self.name, self.surplus.as_deref())?;
+        let sets_filter = self.no_filter || !self.conditions.is_empty();
+        // The permission `consume` allows this, but not the listing.
+        if sets_filter && self.queue.is_some() {
+            return self.set_filter(&[], broker, out).await;
+        }
         let all = names::groups(broker, self.queue.as_deref()).await?;
         let entries: Vec<Value> = all.iter().filter(|group| group["name"] == self.name.as_str()).cloned().collect();
         // The broker checks a named queue itself, because the list omits groups whose queues have no partitions.
         if (self.pause || self.resume) && (self.queue.is_some() || !entries.is_empty()) {
             return self.switch(&entries, broker, out).await;
         }
-        if (self.no_filter || !self.conditions.is_empty()) && (self.queue.is_some() || !entries.is_empty()) {
+        if sets_filter && !entries.is_empty() {
             return self.set_filter(&entries, broker, out).await;
         }
         if entries.is_empty() {
@@ -96,7 +101,8 @@ impl Group {
         }
         let jobs = self.jobs.pages(&entries, broker).await;
         let only = self.jobs.partition.as_deref();
-        let (by_queue, mut partitions) = (broker.get(&(path + &query(&[("partition", only)]))).await?, Vec::new());
+        let selection = query(&[("queue", self.queue.as_deref()), ("partition", only)]);
+        let (by_queue, mut partitions) = (broker.get(&(path + &selection)).await?, Vec::new());
         for entry in &entries {
             for mut partition in items(&by_queue[text_of(&entry["queueName"])]["partitions"]) {
                 partition["queueName"] = entry["queueName"].clone();

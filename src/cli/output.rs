@@ -18,7 +18,7 @@ pub enum Failure {
     /// A general error, such as an unreadable file.
     Failed(String),
     /// The broker responded with an error status.
-    Refused { text: String, status: StatusCode, retry_after: Option<Duration> },
+    Refused { text: String, status: StatusCode, retry_after: Option<Duration>, body: Box<Value> },
     /// The command line is invalid.
     Usage(String),
     /// The broker cannot be reached, or did not respond in time.

@@ -54,6 +54,7 @@ pub const PERMITS: &[(&str, &str, Permit)] = &[
     ("POST", "/api/v1/transaction", Permit::ByHandler(&["push", "consume"])),
     ("POST", "/api/v1/configure", Permit::ByHandler(&["manage"])),
     ("GET", "/api/v1/consumer-groups", Permit::Inspect),
+    ("GET", "/api/v1/consumer-groups/{group}", Permit::Inspect),
     ("GET", "/api/v1/consumer-groups/{group}/queues/{queue}/jobs", Permit::Inspect),
     ("GET", "/api/v1/dlq", Permit::Inspect),
     ("GET", "/api/v1/dlq/causes", Permit::Inspect),

@@ -19,12 +19,11 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query, with_raw};
-use super::filter::{Condition, condition, conditions_of, filter_of};
+use super::filter::{Condition, condition, filter_of};
 use super::names;
 use super::output::{CliResult, Failure, json_line, message_line, shell_word};
 use super::values::{Position, instant, milliseconds, timestamp};
 use crate::broker::ack::retries::AskedLimit;
-use crate::ids::QUEUE_MODE_GROUP;
 use receipt::Receipt;
 
 /// The shortest time between two pops that return nothing.
@@ -95,16 +94,6 @@ impl Subscription {
         ]);
         let queue = self.queue.as_deref().map(|name| format!("/queue/{}", escaped(name)));
         Ok(format!("/api/v1/pop{}{}{parameters}", queue.unwrap_or_default(), partition.unwrap_or_default()))
-    }
-
-    /// Takes the filter of an existing group, if the caller may list it.
-    async fn adopt_filter(&mut self, broker: &Broker) {
-        let Some(queue) = self.queue.as_deref() else { return };
-        let groups = names::groups(broker, Some(queue)).await.unwrap_or_default();
-        let name = self.group.as_deref().unwrap_or(QUEUE_MODE_GROUP);
-        if let Some(group) = groups.iter().find(|group| group["name"] == name) {
-            self.conditions = conditions_of(&group["where"]);
-        }
     }
 
     /// Returns a message for the user if no queue matches. It fails only if the broker is unreachable, because a

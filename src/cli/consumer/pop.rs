@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use hyper::StatusCode;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
 use crate::cli::client::{Backoff, Broker};
+use crate::cli::filter::conditions_of;
 use crate::cli::output::{CliResult, Failure, Out, note};
 use crate::cli::values::{duration, lease_seconds};
 
@@ -47,10 +47,10 @@ impl Pop {
         }
         let messages = match self.wait_for_messages(broker, &target).await {
             // Unlike a worker, this command uses the filter that its group has.
-            Err(failure)
-                if failure.status() == Some(StatusCode::CONFLICT) && self.subscription.conditions.is_empty() =>
+            Err(Failure::Refused { body, .. })
+                if body["code"] == "filter_mismatch" && self.subscription.conditions.is_empty() =>
             {
-                self.subscription.adopt_filter(broker).await;
+                self.subscription.conditions = conditions_of(&body["where"]);
                 target = self.subscription.target()?;
                 self.wait_for_messages(broker, &target).await?
             }

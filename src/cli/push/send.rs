@@ -151,7 +151,12 @@ fn fill(slots: Vec<&mut Option<Value>>, results: Vec<Value>) -> CliResult {
             *slot = Some(result);
         }
     }
-    let refused = |text| Failure::Refused { text, status: StatusCode::SERVICE_UNAVAILABLE, retry_after: None };
+    let refused = |text| Failure::Refused {
+        text,
+        status: StatusCode::SERVICE_UNAVAILABLE,
+        retry_after: None,
+        body: Box::default(),
+    };
     refusal.map(refused).map_or(Ok(()), Err)
 }
 

@@ -31,7 +31,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]])
         .responses(&[ResponseSpec::new("200", "One row per consumer group and partition").of(array(&LaggingPartition::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "Get a consumer group's position and lag on each partition" => one)
-        .query(&[&[Parameter::new("partition", Kind::Text, "List only the partitions with this name")]])
+        .query(&[&[QUEUE, Parameter::new("partition", Kind::Text, "List only the partitions with this name")]])
         .responses(&[ResponseSpec::new("200", "The group's cursors by queue name. An unknown group has none").of(Schema::Map(&GroupCursors::SCHEMA))]),
 ];
 
@@ -310,9 +310,9 @@ fn lagging_row(cursor: &CursorLag, ids: IdSpace) -> LaggingPartition<'_> {
 /// Lists a group's cursors by queue.
 pub async fn one(state: AppState, caller: Caller, Path(group): Path<String>, query: Query) -> ApiResult {
     check_name("group", &group)?;
-    let partition = query.name("partition")?;
+    let (queue, partition) = (query.name("queue")?, query.name("partition")?);
     let CursorList { cursors, cut_from } =
-        state.broker()?.group_list().cursors(caller.tenant, &group, partition).await?;
+        state.broker()?.group_list().cursors(caller.tenant, &group, queue, partition).await?;
     let mut queues = Vec::new();
     for queue in cursors.chunk_by(|a, b| a.queue == b.queue) {
         let Some(first) = queue.first() else { continue };

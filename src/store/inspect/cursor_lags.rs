@@ -78,12 +78,13 @@ impl Store {
         &self,
         tenant: TenantId,
         group: &str,
+        queue: Option<&str>,
         which: Cursors<'_>,
         rows_max: i64,
     ) -> StoreResult<Vec<CursorLag>> {
         let name = if let Cursors::OfPartition(name) = which { Some(name) } else { None };
         let query = sqlx::query_as(sql_file!("cursors_of_group")).bind(group).bind(rows_max).bind(tenant.0);
-        let query = query.bind(name).bind(matches!(which, Cursors::Slowest));
+        let query = query.bind(name).bind(matches!(which, Cursors::Slowest)).bind(queue);
         self.read_with_long_timeout(query, "listing cursors").await
     }
 

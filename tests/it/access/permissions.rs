@@ -278,6 +278,32 @@ async fn a_consumer_creates_no_queue_or_partition_and_learns_of_no_other_group()
     assert!(refused.contains("another group") && !refused.contains("billing"), "{refused}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_need_only_the_permission_for_their_job() {
+    let broker = guarded(|_| {}).await;
+    let run = async |permission: &str, line: &str| {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+        let token = signed(Algorithm::HS256, None, &json!({ "roles": [permission] }));
+        command.args(line.split(' ')).env("REGENT_URL", broker.address.to_string()).env("REGENT_TOKEN", token);
+        let output = command.output().await.unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    // The group subscribes before the queue exists.
+    run("consume:orders/mail", "consume orders -g mail --where type=paid --idle 1s").await;
+    run("manage:orders", "queue orders --create").await;
+    run("push:orders", "push orders 1111111 --header type=placed").await;
+    run("push:orders", "push orders 2222222 --header type=paid").await;
+    let received = run("consume:orders/mail", "consume orders -g mail --where type=paid -n 1").await;
+    assert!(received.contains("2222222"), "{received}");
+    run("push:orders", "push orders 3333333 --header type=paid").await;
+    assert!(run("consume:orders/mail", "pop orders -g mail").await.contains("3333333"));
+    run("consume:orders/mail", "group mail --queue orders --no-filter --yes").await;
+    for line in ["queue orders", "group mail --queue orders"] {
+        assert!(run("manage:orders", line).await.contains("mail"), "{line}");
+    }
+}
+
 const JOBS: usize = 20;
 
 /// Pushes, pops and acknowledges jobs, each in a new partition. Returns the numbers of all statements, and of lookups of partitions.

@@ -133,7 +133,7 @@ async fn disagreeing(broker: &TestBroker, store: &Store, name: &str, case: Case)
     let checked = store.check_cursors(&[cursor], Purpose::Event).await.unwrap()[0];
     let deliverable = store.count_deliverable(group, &[partition], 10, 0).await.unwrap().0;
     let console = store.positions_of_group(queue, "g", "p", 1).await.unwrap().remove(0);
-    let cursors = store.cursors_of_group(TenantId::DEFAULT, "g", Cursors::OfPartition("p"), 100).await.unwrap();
+    let cursors = store.cursors_of_group(TenantId::DEFAULT, "g", None, Cursors::OfPartition("p"), 100).await.unwrap();
     let listed = cursors.iter().find(|cursor| cursor.partition == partition).unwrap();
     let cause = store.wait_causes(&[(partition, "g")]).await.unwrap().remove(0);
     let states = vec![JobState::Running, JobState::Retrying];

@@ -92,16 +92,22 @@ impl GroupList {
 
     /// Returns a group's cursors, or those in the partitions with one name, sorted by queue and partition. Of more than
     /// [`CURSORS_MAX`], the slowest are kept and come first in their queue.
-    pub async fn cursors(&self, tenant: TenantId, group: &str, partition: Option<&str>) -> BrokerResult<CursorList> {
+    pub async fn cursors(
+        &self,
+        tenant: TenantId,
+        group: &str,
+        queue: Option<&str>,
+        partition: Option<&str>,
+    ) -> BrokerResult<CursorList> {
         staged_wait::before_read(&self.store, tenant, None).await?;
         let _guard = with_lock_timeout(self.listing_lock.lock()).await?;
         let which = partition.map_or(Cursors::ByName, Cursors::OfPartition);
-        let mut by_name = self.store.cursors_of_group(tenant, group, which, CURSORS_MAX + 1).await?;
+        let mut by_name = self.store.cursors_of_group(tenant, group, queue, which, CURSORS_MAX + 1).await?;
         if by_name.len() as i64 <= CURSORS_MAX {
             return Ok(CursorList { cursors: by_name, cut_from: None });
         }
         let mut cursors = match partition {
-            None => self.store.cursors_of_group(tenant, group, Cursors::Slowest, CURSORS_MAX / 2).await?,
+            None => self.store.cursors_of_group(tenant, group, queue, Cursors::Slowest, CURSORS_MAX / 2).await?,
             Some(_) => Vec::new(),
         };
         let slowest: HashSet<_> = cursors.iter().map(|cursor| cursor.partition).collect();

@@ -1,9 +1,10 @@
 -- Lists a group's cursors on each of its queues: by name, in one partition, or those that were slowest at the last census.
 --
--- $1 group text, $2 rows_max bigint, $3 tenant uuid, $4 partition text or NULL, $5 slowest boolean
+-- $1 group text, $2 rows_max bigint, $3 tenant uuid, $4 partition text or NULL, $5 slowest boolean, $6 queue text or NULL
 SELECT g.name AS group_name, q.name AS queue_name, g.conflation, x.*
 FROM (SELECT * FROM queen.consumer_groups WHERE name = $1) g
-CROSS JOIN LATERAL (SELECT * FROM (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q WHERE tenant = $3 OFFSET 0) q
+CROSS JOIN LATERAL (SELECT * FROM (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+  WHERE tenant = $3 AND ($6::text IS NULL OR name = $6) OFFSET 0) q
 CROSS JOIN LATERAL (
   -- Only one branch runs, and it returns the partitions in the order of their names.
   SELECT p.name AS partition_name, c.* FROM (
