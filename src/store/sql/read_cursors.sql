@@ -4,7 +4,7 @@
 --   $1 partition_ids bigint[]     $2 group_names text[]
 SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS has_consumer, c.attempt_start AS delivered_from,
   CASE WHEN c.batch_end > c.committed + 1 AND NOT g.conflation
-    THEN queen.hidden_offsets(p.id, g.id, c.committed + 1, c.batch_end) END AS hidden,
+    THEN queen.hidden_offsets(p.id, g.id, c.committed + 1, c.batch_end, c.filtered IS NOT NULL) END AS hidden,
   c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
   coalesce(c.lease_expires_at > statement_timestamp(), false) AS live, c.batch_retry_count, p.log_start, p.txns_start,
   p.last_offset, p.name <> 'Default' AS is_named, q.retry_limit, q.declared_retry_limit,

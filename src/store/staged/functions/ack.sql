@@ -25,7 +25,8 @@ BEGIN
         SELECT c.* FROM (SELECT p.id, queen.leased_group(p.id, lease_id::uuid) AS group_id FROM unnest(partitions) AS p (id)
                          GROUP BY p.id ORDER BY p.id) u
         CROSS JOIN LATERAL (
-            SELECT c.ctid AS address, c.partition_id, c.group_id, c.committed, c.batch_end, c.lease_expires_at FROM queen.log_consumers c
+            SELECT c.ctid AS address, c.partition_id, c.group_id, c.committed, c.batch_end, c.lease_expires_at, c.filtered IS NOT NULL AS has_filtered
+            FROM queen.log_consumers c
             WHERE c.partition_id = u.id AND c.group_id BETWEEN u.group_id AND u.group_id AND c.worker_id = lease_id::uuid
               AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = c.group_id) = owner
             ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c) c
@@ -38,7 +39,8 @@ BEGIN
         targets := targets || held.batch_end;
         completed := completed + held.batch_end - held.committed;
         IF held.batch_end > held.committed + 1 THEN
-            completed := completed - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end));
+            completed := completed
+                - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end, held.has_filtered));
         END IF;
     END LOOP;
     IF targets IS NOT NULL THEN

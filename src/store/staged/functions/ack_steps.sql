@@ -46,7 +46,8 @@ BEGIN
     group_key := queen.leased_group(partition_key, lease_id::uuid);
     -- Every ack leaves a row version that cannot be pruned before the transaction ends. Reading the index backwards finds the newest
     -- version first, where an equality lookup would visit all of them.
-    SELECT c.ctid AS address, c.group_id, c.committed, c.batch_end, c.attempt_start, c.lease_expires_at, c.batch_retry_count INTO held
+    SELECT c.ctid AS address, c.group_id, c.committed, c.batch_end, c.attempt_start, c.lease_expires_at, c.batch_retry_count,
+        c.filtered IS NOT NULL AS has_filtered INTO held
     FROM queen.log_consumers c
     WHERE c.partition_id = partition_key AND c.group_id BETWEEN group_key AND group_key AND c.worker_id = lease_id::uuid
       AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = ANY (ARRAY[g.queue_id]) WHERE g.id = c.group_id) = owner
@@ -69,7 +70,7 @@ BEGIN
         target := at_offset;
     END IF;
     skips_messages := target > held.committed + 1 AND NOT policy.conflation
-        AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1));
+        AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1, held.has_filtered));
     -- If the id was already acknowledged in this batch and is not the next message, the call is a repeat. It must not skip ahead to
     -- a later message with the same id.
     IF target IS NULL OR skips_messages AND at_offset IS NULL THEN
