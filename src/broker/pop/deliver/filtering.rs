@@ -31,6 +31,9 @@ use crate::store::cursors::filtered::{FilterOutcome, FilteredLease, FilteredRang
 use crate::store::messages::segments::Span;
 use crate::store::unordered::leases::Unacked;
 
+/// A pop with `maxBytes` reads up to this multiple of the bytes that it expects to need.
+const READ_MARGIN: f64 = 2.0;
+
 impl Row for Trim {
     type Output = FilterOutcome;
     const BYTES_MAX: usize = 128 << 10;
@@ -167,7 +170,8 @@ fn scan_all(
     }
     let matched: usize = scans.iter().map(|scan| scan.matched).sum();
     filter.messages.record(matched + scans.iter().map(|scan| scan.filtered.len()).sum::<usize>(), matched);
-    filter.partitions.record(scans.len(), scans.iter().filter(|scan| scan.matched > 0).count());
+    let read = scans.iter().filter(|scan| scan.matched > 0 || !scan.filtered.is_empty()).count();
+    filter.partitions.record(read, scans.iter().filter(|scan| scan.matched > 0).count());
     Ok(scans)
 }
 
@@ -206,8 +210,11 @@ impl Deliverer {
         claims: &mut Claims,
         wanted: Budget,
     ) -> BrokerResult<Filtered> {
-        // The filtered messages must not count against `maxBytes`.
-        let Segments { mut by_span, held, bytes } = self.fetch(&mut claims.spans, None).await?;
+        // The filtered messages must not count against `maxBytes`, so the read may exceed it by their expected share.
+        let per_match = claims.spans.last().and_then(|span| span.filter.as_ref()?.messages.read_per_match());
+        let factor = READ_MARGIN * per_match.unwrap_or(READ_MARGIN);
+        let bytes_max = request.worker.bytes_max.map(|bytes| (bytes as f64 * factor) as usize);
+        let Segments { mut by_span, held, bytes } = self.fetch(&mut claims.spans, bytes_max).await?;
         let Some((filter, group, queue)) =
             claims.spans.last().and_then(|span| Some((span.filter.clone()?, span.group, span.queue.id)))
         else {
