@@ -54,7 +54,8 @@ async fn fill(broker: &Broker, queue: &str, partitions: usize, each: usize, outc
 
 /// Returns the claims and the checks since the last call. The statements are recognised by their text.
 async fn take_counts(db: &Database) -> (i64, i64) {
-    let sql = "SELECT coalesce(sum(calls) FILTER (WHERE query ~ 'take_messages|SET worker_id'), 0)::bigint,
+    let sql =
+        "SELECT coalesce(sum(calls) FILTER (WHERE query ~ 'take_messages|SET worker_id|lock_cursor_keys'), 0)::bigint,
                    coalesce(sum(calls) FILTER (WHERE query ~ 'ends_with_message'), 0)::bigint
                FROM pg_stat_statements WHERE query !~ 'pg_stat_statements'";
     let counts = sqlx::query_as(sql).fetch_one(&db.pool).await.unwrap();
