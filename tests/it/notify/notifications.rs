@@ -223,7 +223,7 @@ async fn a_walk_that_fails_is_made_again() {
     a.internals().peers().announce_queue(QueueId(0));
     a.send_marker();
     let sql = "SELECT pid || ' ' || query_start FROM pg_stat_activity WHERE datname = current_database() \
-               AND wait_event_type = 'Lock' AND query LIKE 'SELECT count(*), %(p.name), array_agg(p.id %'";
+               AND wait_event_type = 'Lock' AND query LIKE '%array_agg(p.since %'";
     let blocked_scan = async || sqlx::query_scalar::<_, String>(sql).fetch_optional(&a.db.pool).await.unwrap();
     let scan = eventually_some(PATIENCE, blocked_scan).await;
     proxy.swallow(0);
