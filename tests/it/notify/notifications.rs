@@ -389,7 +389,7 @@ async fn a_broker_that_begins_to_listen_looks_for_pushes_from_sql() {
     let broker = TestBroker::start().await;
     let ask =
         async |sql: String| sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_one(&broker.db.pool).await.unwrap();
-    let reads = format!("{SESSIONS} AND state = 'idle' AND query LIKE 'WITH found %queen.staged_messages%'");
+    let reads = format!("{SESSIONS} AND state = 'idle' AND query LIKE '%queen.poll_staged(%'");
     let listens = format!("{SESSIONS} AND query LIKE 'LISTEN%'");
     eventually(PATIENCE, || ask(format!("SELECT EXISTS (SELECT {reads})"))).await;
 

@@ -16,7 +16,7 @@ async fn acks_are_carried_on_while_the_broker_that_is_awake_hangs() {
     hanging.execute("SELECT pg_advisory_lock(125779851964020)").await.unwrap();
     // A broker that has just released the lock looks once more. Wait until it has done so, or has failed to take the lock.
     let sql = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle' \
-               AND query LIKE ANY (ARRAY['(SELECT ''message %', 'WITH found AS MATERIALIZED ( SELECT *, sum(bytes)%']))";
+               AND query LIKE ANY (ARRAY['(SELECT ''message %', '%queen.poll_staged(%']))";
     eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
     assert_eq!(ack_one(&mut app, &popped, 0, "dlq").await, Ok(true));
     eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;
