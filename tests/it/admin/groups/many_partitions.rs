@@ -154,7 +154,7 @@ async fn a_seek_of_a_queue_does_not_undo_a_later_one_of_a_partition() {
     let mut held = broker.db.pool.begin().await.unwrap();
     held.execute("SELECT FROM queen.log_consumers FOR UPDATE").await.unwrap();
     let later = async {
-        eventually(PATIENCE, async || broker.db.lock_waits("WITH RECURSIVE lanes%").await >= 1).await;
+        eventually(PATIENCE, async || broker.db.lock_waits("WITH lanes%").await >= 1).await;
         seek_partition(&broker, GROUP, "q", "a", beginning()).await;
     };
     let release = async {
