@@ -22,7 +22,7 @@ async fn a_window_whose_read_broke_is_read_again() {
         let proxy = Proxy::to(&broker.db).await;
         let other = Broker::start_impatient(&proxy.url, Road::Fused).await;
         other.wait_until_booted().await;
-        proxy.arm(cut, b"t.base_offset >= u.from_offset");
+        proxy.arm(cut, b"queen.first_since(u.partition_id");
         let told = eventually_some(PATIENCE, async || {
             let told = other.push(item("m")).await.remove(0);
             matches!(told.status.as_str(), "queued" | "duplicate").then_some(told)
