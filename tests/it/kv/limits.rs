@@ -60,7 +60,7 @@ async fn each_call_has_bytes_to_read_of_its_own_and_no_more() {
     sqlx::query("LOCK queen.kv IN SHARE MODE").execute(&mut *holder).await.unwrap();
     let many = json!({ "operations": [], "kv": [{ "op": "getMany", "ns": "n", "keys": ["k1", "k2", "k3", "k4"] }] });
     let readers = async {
-        eventually(PATIENCE, async || db.lock_waits("WITH given AS %queen.kv%").await == 1).await;
+        eventually(PATIENCE, async || db.lock_waits("%INSERT INTO queen.kv %").await == 1).await;
         join_all((0..3).map(|_| broker.post_json("/api/v1/transaction", &many))).await
     };
     let (_, replies, ()) = tokio::join!(put(&broker, "x", json!(1)), readers, async {
