@@ -80,6 +80,7 @@ CREATE TABLE queen.queues (
     initial_offset                  bigint NOT NULL DEFAULT 0,
     declared_lease_time             integer,
     declared_retry_limit            integer,
+    keep_last_message               boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
     UNIQUE (tenant, name),
     CONSTRAINT partition_limits_need_unordered
@@ -119,7 +120,9 @@ CREATE TRIGGER queues_windows_changed AFTER UPDATE ON queen.queues FOR EACH ROW
        OR old.max_wait_time_seconds IS DISTINCT FROM new.max_wait_time_seconds
        OR old.dedup_window_seconds IS DISTINCT FROM new.dedup_window_seconds
        OR old.retention_sink_hold IS DISTINCT FROM new.retention_sink_hold
-       OR old.retention_sink_hold_max_seconds IS DISTINCT FROM new.retention_sink_hold_max_seconds)
+       OR old.retention_sink_hold_max_seconds IS DISTINCT FROM new.retention_sink_hold_max_seconds
+       OR old.keep_last_message IS DISTINCT FROM new.keep_last_message
+       OR old.ordered IS DISTINCT FROM new.ordered)
     EXECUTE FUNCTION queen.note_queue_windows();
 CREATE TRIGGER queues_windows_new AFTER INSERT ON queen.queues FOR EACH ROW
     EXECUTE FUNCTION queen.note_queue_windows();
@@ -137,9 +140,10 @@ CREATE TABLE queen.log_partitions (
     queue_id       integer NOT NULL,
     name           text COLLATE "C" NOT NULL,
     last_id        uuid,
-    initial_offset bigint
-) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
-        fillfactor = 95);
+    initial_offset bigint,
+    kept_end       bigint
+) WITH (vacuum_truncate = off, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0, autovacuum_vacuum_scale_factor = 0.2,
+        autovacuum_analyze_scale_factor = 0.9, fillfactor = 85);
 ALTER TABLE queen.log_partitions REPLICA IDENTITY FULL;
 CREATE INDEX log_partitions_by_id ON queen.log_partitions (id) WITH (deduplicate_items=off);
 CREATE INDEX log_partitions_by_name ON queen.log_partitions (queue_id, name) WITH (deduplicate_items=off);
@@ -158,8 +162,9 @@ CREATE TABLE queen.log_segments (
     frames        bytea NOT NULL,
     PRIMARY KEY (partition_id, base_offset)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1, autovacuum_vacuum_insert_scale_factor = 0.3, toast_tuple_target = 8160,
-        autovacuum_vacuum_cost_limit = 2000, toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1,
-        toast.autovacuum_vacuum_insert_scale_factor = 0.3, toast.autovacuum_vacuum_cost_limit = 2000);
+        autovacuum_vacuum_cost_limit = 2000, autovacuum_analyze_threshold = 1000000, autovacuum_analyze_scale_factor = 0.5,
+        toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1, toast.autovacuum_vacuum_insert_scale_factor = 0.3,
+        toast.autovacuum_vacuum_cost_limit = 2000);
 ALTER TABLE queen.log_segments ALTER COLUMN frames SET STORAGE EXTERNAL;
 
 -- A 16-byte hash of each message's transaction id, in offset order. Deduplication and acks find messages by these hashes.
@@ -170,11 +175,11 @@ CREATE TABLE queen.log_txns (
     hashes       bytea NOT NULL,
     dated        boolean NOT NULL DEFAULT false,
     shifted_by   smallint,
-    PRIMARY KEY (partition_id, base_offset),
-    CHECK ((octet_length(hashes) % 16) = 0)
+    PRIMARY KEY (partition_id, base_offset)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1, autovacuum_vacuum_insert_scale_factor = 0.3, toast_tuple_target = 8160,
-        autovacuum_vacuum_cost_limit = 2000, toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1,
-        toast.autovacuum_vacuum_insert_scale_factor = 0.3, toast.autovacuum_vacuum_cost_limit = 2000);
+        autovacuum_vacuum_cost_limit = 2000, autovacuum_analyze_threshold = 1000000, autovacuum_analyze_scale_factor = 0.5,
+        toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1, toast.autovacuum_vacuum_insert_scale_factor = 0.3,
+        toast.autovacuum_vacuum_cost_limit = 2000);
 ALTER TABLE queen.log_txns ALTER COLUMN hashes SET STORAGE EXTERNAL;
 
 -- The latest deletion of each queue name, so that spooled or staged messages cannot re-create the queue, nor pops an SQS one. A re-created queue keeps its encryption.
@@ -203,7 +208,7 @@ CREATE TABLE queen.removals (
 -- 2. Consumer groups, cursors and leases
 -- =========================================================================================================================================
 
--- One row per consumer group and queue, with the subscription mode that decides where the group starts.
+-- One row per consumer group and queue, with the subscription mode that decides where the group starts, and its filter.
 CREATE TABLE queen.consumer_groups (
     id                    integer GENERATED ALWAYS AS IDENTITY,
     queue_id              integer NOT NULL,
@@ -219,8 +224,11 @@ CREATE TABLE queen.consumer_groups (
     fenced                boolean NOT NULL DEFAULT false,
     snapshot_origin       bigint DEFAULT queen.xid_origin(),
     subscription_snapshot pg_snapshot,
+    filter                text,
+    filter_open           boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
     UNIQUE (queue_id, name),
+    CHECK (filter IS NULL OR NOT conflation),
     CHECK (mode = ANY (ARRAY['all', 'new', 'timestamp']))
 );
 CREATE INDEX consumer_groups_name ON queen.consumer_groups (name, queue_id);
@@ -235,7 +243,7 @@ CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW
     WHEN (old.fenced = new.fenced)
     EXECUTE FUNCTION queen.fence_group();
 
--- The cursors: a group's last completed offset in one partition, with its current lease, retry state, held job, pause and last error.
+-- The cursors: a group's last completed offset in one partition, with its current lease and the offsets that a filter has left out of it, retry state, held job, pause and last error.
 CREATE TABLE queen.log_consumers (
     partition_id      bigint NOT NULL,
     group_id          integer NOT NULL,
@@ -265,9 +273,10 @@ CREATE TABLE queen.log_consumers (
     rate_at           timestamptz,
     paused_until      timestamptz,
     pause_set_at      timestamptz,
-    held_offset       bigint
-) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
-        fillfactor = 80);
+    held_offset       bigint,
+    filtered          bytea
+) WITH (vacuum_truncate = off, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0, fillfactor = 80,
+        autovacuum_vacuum_scale_factor = 0.2, autovacuum_analyze_scale_factor = 0.9);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
 CREATE INDEX log_consumers_by_key ON queen.log_consumers (partition_id, group_id) WITH (deduplicate_items=off);
 CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.log_consumers REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT
@@ -850,7 +859,8 @@ CREATE TABLE queen.log_age_lists (
     partition_ids bigint[] NOT NULL,
     PRIMARY KEY (kind, queue_id, oldest_at, id),
     CHECK (kind = ANY (ARRAY[0, 1]))
-) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05, autovacuum_vacuum_threshold = 2000);
+) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05, autovacuum_vacuum_threshold = 2000,
+        autovacuum_analyze_scale_factor = 0.9);
 ALTER TABLE queen.log_age_lists ALTER COLUMN partition_ids SET STATISTICS 0;
 
 -- The estimated size of each queue that has maxStoredBytes.
@@ -863,6 +873,7 @@ CREATE TABLE queen.queue_usage (
     counts_from     timestamptz NOT NULL DEFAULT now() + '00:00:04'::interval,
     timers          bigint NOT NULL DEFAULT 0,
     changes         bigint,
+    finished        bigint,
     PRIMARY KEY (queue_id)
 ) WITH (vacuum_truncate = off, fillfactor = 50);
 
@@ -882,12 +893,14 @@ CREATE TABLE queen.group_uses (
     PRIMARY KEY (group_id)
 ) WITH (vacuum_truncate = off, fillfactor = 50);
 
--- Queues whose retention options have changed, so that their postponed entries in log_age_lists need a new check.
+-- Queues whose retention options have changed, so that their postponed or kept partitions need a new check.
 CREATE TABLE queen.retention_rechecks (
-    queue_id  integer NOT NULL,
-    queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    after_at  timestamptz NOT NULL DEFAULT '-infinity'::timestamptz,
-    after_id  bigint NOT NULL DEFAULT 0,
+    queue_id     integer NOT NULL,
+    queued_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    after_at     timestamptz NOT NULL DEFAULT '-infinity'::timestamptz,
+    after_id     bigint NOT NULL DEFAULT 0,
+    release_from text COLLATE "C",
+    until_id     bigint,
     PRIMARY KEY (queue_id)
 ) WITH (vacuum_truncate = off);
 CREATE INDEX retention_rechecks_next ON queen.retention_rechecks (queued_at);
@@ -897,7 +910,7 @@ CREATE TABLE queen.empty_partitions (
     partition_id bigint NOT NULL,
     look_at      timestamptz NOT NULL,
     PRIMARY KEY (partition_id)
-) WITH (vacuum_truncate = off);
+) WITH (vacuum_truncate = off, autovacuum_analyze_scale_factor = 0.9);
 CREATE INDEX empty_partitions_due ON queen.empty_partitions (look_at);
 
 -- A record of the data that retention has deleted, per step and queue.
@@ -1326,6 +1339,7 @@ CREATE UNLOGGED TABLE queen.censuses (
     reuse_until  timestamptz,
     reuse_after  timestamptz,
     reused_jobs  bigint,
+    rests_until  timestamptz,
     PRIMARY KEY (queue_id)
 ) WITH (fillfactor = 70, vacuum_truncate = off, toast.vacuum_truncate = off);
 ALTER TABLE queen.censuses ALTER COLUMN unfinished SET STATISTICS 0;
