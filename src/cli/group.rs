@@ -70,7 +70,12 @@ impl Group {
         if sets_filter && self.queue.is_some() {
             return self.set_filter(&[], broker, out).await;
         }
-        let all = names::groups(broker, self.queue.as_deref()).await?;
+        let switches_one = (self.pause || self.resume) && self.queue.is_some();
+        let all = match names::groups(broker, self.queue.as_deref()).await {
+            // This needs no listing, and only the action's own refusal names what the token lacks.
+            Err(failure) if switches_one && failure.status() == Some(StatusCode::FORBIDDEN) => Vec::new(),
+            listed => listed?,
+        };
         let entries: Vec<Value> = all.iter().filter(|group| group["name"] == self.name.as_str()).cloned().collect();
         // The broker checks a named queue itself, because the list omits groups whose queues have no partitions.
         if (self.pause || self.resume) && (self.queue.is_some() || !entries.is_empty()) {

@@ -299,6 +299,7 @@ async fn commands_need_only_the_permission_for_their_job() {
     run("push:orders", "push orders 3333333 --header type=paid").await;
     assert!(run("consume:orders/mail", "pop orders -g mail").await.contains("3333333"));
     run("consume:orders/mail", "group mail --queue orders --no-filter --yes").await;
+    run("consume:orders/mail", "group mail --queue orders --pause --partition Default --for 1s").await;
     for line in ["queue orders", "group mail --queue orders"] {
         assert!(run("manage:orders", line).await.contains("mail"), "{line}");
     }
