@@ -15,7 +15,7 @@ pub struct StoredGroup {
     pub filter: Option<String>,
     /// Identifies the filter in the statements that apply it.
     pub filter_key: Option<i64>,
-    /// Whether the next pop decides about the filter, because a subscription has created the group.
+    /// Whether the next pop decides about the filter, because a subscription or a seek has created the group.
     pub filter_open: bool,
 }
 

@@ -7,11 +7,12 @@ use crate::store::error::{StoreResult, Timed};
 
 /// Registers a group that has never popped, once a seek has given it a cursor in every partition. A partition without a
 /// cursor is newer than the seek, so the group reads it from the start, and it counts toward the group's lag. The first pop
-/// still chooses `conflation`.
+/// still chooses `conflation` and the filter.
 pub(in crate::store) async fn register_sought(tx: &mut Transaction, group: GroupId) -> StoreResult<()> {
     let query = sqlx::query_as(
         "UPDATE queen.consumer_groups g SET mode = 'all', subscribed_at = statement_timestamp(), \
-           registered_at = statement_timestamp(), conflation_open = true WHERE id = $1 AND (mode IS NULL) IS TRUE \
+           registered_at = statement_timestamp(), conflation_open = g.filter IS NULL, filter_open = g.filter IS NULL \
+         WHERE id = $1 AND (mode IS NULL) IS TRUE \
          RETURNING name, (SELECT ARRAY[tenant::text, q.name] FROM queen.queues q WHERE q.id = g.queue_id)",
     );
     let registered: Option<(String, [String; 2])> = query.bind(group.0).fetch_optional(&mut **tx).timed("seek").await?;

@@ -180,6 +180,16 @@ async fn a_change_reaches_other_brokers_and_a_rewind_reads_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_pop_of_a_group_that_a_seek_has_created_stores_its_filter() {
+    let broker = TestBroker::start().await;
+    push(&broker, "q", "p", &["other-1", "paid-2"]).await;
+    let start = json!({"timestamp": "1970-01-01T00:00:00Z"});
+    broker.post_json("/api/v1/consumer-groups/g/queues/q/seek", &start).await.expect(200);
+    assert_eq!(broker.pop(&paid("q")).await.ids(), ["paid-2"]);
+    broker.pop_reply(&Pop::worker("q", 1)).await.expect(409);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outdated_cache_skips_no_message() {
     let broker = TestBroker::start().await;
     for (queue, is_ordered) in [("shop.ordered", true), ("shop.jobs", false)] {
