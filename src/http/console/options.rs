@@ -263,6 +263,8 @@ pub fn warnings(options: &QueueOptions) -> Vec<String> {
     let mut warnings = Vec::from_iter(conflicts::warnings(options).map(|warning| format!("{warning}.")));
     if options.max_stored_bytes > 0 && deletion_ages(options) == [None; 3] {
         warnings.push("Without retention, a queue at maxStoredBytes stays full even after it is consumed.".to_owned());
+    } else if options.max_stored_bytes > 0 && options.keep_last_message {
+        warnings.push("If the kept last messages alone reach maxStoredBytes, the queue stays full.".to_owned());
     }
     warnings
 }

@@ -91,7 +91,8 @@ fn full(queue: &LimitedQueue) -> Option<Problem> {
     (queue.bytes >= queue.max_stored_bytes).then(|| {
         let [stored, limit] = [queue.bytes, queue.max_stored_bytes].map(size::format);
         let found = format!("The queue refuses pushes, because it stores {stored} and its maxStoredBytes is {limit}.");
-        let remedy = "Consumed messages count until retention deletes them. Shorten the retention, or raise the limit:";
+        let remedy = "Consumed messages count until retention deletes them, so a shorter retention can help. With \
+            keepLastMessage, each partition's newest segment always stays, and may fill the queue alone. To raise the limit:";
         let options = format!("--set maxStoredBytes={}MiB", (queue.bytes >> 19) + 1);
         let problem = Kind::QueueFull.of_queue(queue.tenant, &queue.name, "is full").explained(found, remedy);
         Problem { is_critical: true, ..problem.with_queue_command(&options).sized(queue.bytes, "bytes stored") }
