@@ -17,7 +17,7 @@ const SERVER_CRASHED: &[u8] = b"E\0\0\0\x30SFATAL\0VFATAL\0C08P01\0Mserver conn 
 
 /// Parts of the statements that are counted: the guarded push, the statement with which other writes lock their partitions, peer
 /// notifications, and then the other statements that a push or pop can need.
-const COUNTED: [&[u8]; 12] = [
+const COUNTED: [&[u8]; 13] = [
     b"WITH guarded AS",
     b"AS is_listed",
     b"pg_notify",
@@ -26,6 +26,7 @@ const COUNTED: [&[u8]; 12] = [
     b"queen.insert_partitions",
     b"INSERT INTO queen.log_segments",
     b"INSERT INTO queen.log_consumers",
+    b"queen.seed_cursors",
     b"u.last_offset > c.batch_end",
     b"queen.plan_claim",
     b"queen.take_messages",
