@@ -36,7 +36,6 @@ pub use crate::store::timers::{TimerMessage, TimerName, TimerRow};
 pub const UNPACKED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "most operations schedule, so a box would only add an allocation")]
 pub enum Operation {
     /// Creates a timer, or replaces the one with the same name.
     Schedule {

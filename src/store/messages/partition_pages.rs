@@ -89,7 +89,8 @@ impl Store {
         let (mut rest, descends) = (unscanned.clone(), self.has_old_versions());
         let query = sqlx::query_as(SCAN_PAGE).bind(queue.0).bind(&unscanned.after).bind(&unscanned.before);
         let query = query.bind(limit).bind(group.0).bind(descends).bind(is_dated);
-        let (scanned, last, ids, times): (i64, Option<String>, Option<Vec<i64>>, Option<Vec<i64>>) =
+        type Column = Option<Vec<i64>>;
+        let (scanned, last, ids, times): (i64, Option<String>, Column, Column) =
             query.fetch_one(&self.pool).timed(DURING).await?;
         if last.is_some() {
             *(if descends { &mut rest.before } else { &mut rest.after }) = last;
