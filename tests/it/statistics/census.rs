@@ -85,14 +85,13 @@ async fn change(broker: &Broker, db: &Database, random: &mut StdRng, ordered: bo
     format!("{action} {group} {partition}")
 }
 
-/// Saves a census, and returns the stored figures, except those that only a full one can know. `slow_batch` is left out
-/// too, because it changes when a lease turns ten seconds old, which can happen between two censuses.
+/// Saves a census, and returns the stored figures, except those that only a full one can know.
 async fn saved(db: &Database, store: &Store, census: Census) -> Value {
     store.save_censuses(&[census]).await.unwrap();
     let sql = "SELECT jsonb_build_array( \
          (SELECT jsonb_build_array(partitions, appended, evicted, pending, processing, leases, leased_partitions, dead_letters, \
             oldest_pending_at) FROM queen.stats), \
-         (SELECT jsonb_agg(to_jsonb(s) - '{counted_at,skipped,has_consumed,delivered_at,cursors,slow_batch}'::text[] ORDER BY group_id) \
+         (SELECT jsonb_agg(to_jsonb(s) - '{counted_at,skipped,has_consumed,delivered_at,cursors}'::text[] ORDER BY group_id) \
           FROM queen.group_stats s))";
     sqlx::query_scalar(sql).fetch_one(&db.pool).await.unwrap()
 }
