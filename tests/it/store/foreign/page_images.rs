@@ -16,6 +16,8 @@ async fn many_page_images_per_message_name_the_setting() {
         report["findings"].as_array().unwrap().iter().find(|finding| finding["what"] == "page images").unwrap().clone()
     };
     assert_eq!(finding().await["verdict"], json!("good"));
+    // The rate of images counts from this reset. The server is a copy of a cluster that may be many minutes old.
+    db.execute("SELECT pg_stat_reset_shared('wal')").await;
     // The segments are spread over 700 pages, and all are changed after each checkpoint.
     let fill = "WITH stored AS (INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames) \
         SELECT -1, n, now(), 1, 0, '' FROM generate_series(1, 10000) n) SELECT pg_stat_force_next_flush()";
