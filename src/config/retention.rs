@@ -11,7 +11,7 @@ use super::{ConfigError, boolean};
 pub struct RetentionConfig {
     /// How often the broker checks each queue for messages that are past their retention time, in milliseconds. A queue
     /// that limits how long messages may wait (maxWaitTimeSeconds) is checked at least every 2 seconds, and so is a queue in
-    /// which many messages expire, unless they are spread over thousands of partitions
+    /// which many messages expire. If they are spread over thousands of partitions, they are collected for six intervals instead
     #[arg(long = "retention-interval-ms", env = "RETENTION_INTERVAL", value_name = "MS", default_value_t = 5_000)]
     pub interval_ms: u64,
 
@@ -65,7 +65,7 @@ impl RetentionConfig {
 
     /// The maximum number of partitions in one step.
     pub fn step_partitions(&self) -> usize {
-        self.batch_size.saturating_mul(u32::from(self.parallelism)).saturating_mul(25) as usize
+        self.batch_size.saturating_mul(u32::from(self.parallelism)).saturating_mul(10) as usize
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {

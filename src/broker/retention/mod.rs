@@ -9,6 +9,7 @@
 
 mod age_scan;
 mod failures;
+mod gathering;
 mod pace;
 pub mod report;
 pub mod upkeep;
@@ -56,9 +57,6 @@ const AFTER_FAILURE: Duration = Duration::from_secs(1);
 const QUEUES_MAX: i64 = 256;
 /// The maximum number of partitions in one slice, which has them locked for some 10 µs each.
 const SLICE_PARTITIONS: usize = 500;
-/// A queue with this many partitions in one step gathers for a whole interval before its next, because a partition costs less
-/// in a large step.
-const GATHERING_PARTITIONS: usize = 2_000;
 /// New age lists with fewer partitions are worth merging.
 const SMALL_LIST: i32 = 4;
 /// Queues from which a sweep deletes this many rows on average are checked again in the next cycle, because the rows of a
@@ -293,8 +291,9 @@ impl Retention {
             }
             let is_busy = rows >= BUSY_QUEUE_ROWS * queues.len() as i64;
             let interval = if is_busy { self.config.interval().min(CYCLE_MAX) } else { self.config.interval() };
-            let gathering = gathering_queues(&step);
-            self.store.reschedule_queues(what, &queues, interval, (&gathering, self.config.interval())).await?;
+            let gathering = gathering::after_step(&self.store, what, &queues, &step.lists).await?;
+            let gathering_time = self.config.interval() * gathering::INTERVALS;
+            self.store.reschedule_queues(what, &queues, interval, (&gathering, gathering_time)).await?;
             if !has_advanced {
                 return Ok(false);
             }
@@ -384,10 +383,4 @@ fn in_batches(step: &Step, failures: &Failures) -> Vec<Vec<Listed>> {
         step.partitions.iter().copied().partition(|(queue, _)| failures.goes_alone(*queue));
     let alone = alone.chunk_by(|one, next| one.0 == next.0).flat_map(|of_queue| of_queue.chunks(SLICE_PARTITIONS));
     together.chunks(SLICE_PARTITIONS).chain(alone).map(<[Listed]>::to_vec).collect()
-}
-
-fn gathering_queues(step: &Step) -> Vec<QueueId> {
-    let mut counts: BTreeMap<QueueId, usize> = BTreeMap::new();
-    step.partitions.iter().for_each(|(queue, _)| *counts.entry(*queue).or_default() += 1);
-    counts.into_iter().filter(|(_, count)| *count >= GATHERING_PARTITIONS).map(|(queue, _)| queue).collect()
 }

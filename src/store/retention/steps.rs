@@ -45,7 +45,7 @@ pub struct DueList {
 /// Some age lists, and the partitions that they name.
 #[derive(Debug)]
 pub struct Step {
-    lists: Vec<AgeList>,
+    pub lists: Vec<AgeList>,
     /// In the order of their visits, and without repeats.
     pub partitions: Vec<Listed>,
 }
@@ -172,10 +172,28 @@ impl Store {
         overdue: Duration,
         partitions_max: usize,
     ) -> StoreResult<Step> {
+        self.due_lists(what, queues, overdue, partitions_max).await.map(Step::new)
+    }
+
+    /// Merges each queue's oldest due lists in the order of their partitions' ids. The new lists all have the oldest time.
+    pub async fn sort_due_lists(&self, what: Aged, queues: &[DueQueue], partitions_max: usize) -> StoreResult<()> {
+        let lists = self.due_lists(what, queues, Duration::ZERO, partitions_max).await?;
+        let of_queue = |queue| lists.iter().map(|due| due.list).filter(|list| list.queue == queue).collect();
+        let groups: Vec<Vec<AgeList>> = queues.iter().map(|due| of_queue(due.queue)).collect();
+        self.pack_lists(what, &groups, &[]).await
+    }
+
+    async fn due_lists(
+        &self,
+        what: Aged,
+        queues: &[DueQueue],
+        overdue: Duration,
+        partitions_max: usize,
+    ) -> StoreResult<Vec<DueList>> {
         let ids: Vec<i32> = queues.iter().map(|due| due.queue.0).collect();
         // Divide the partition limit among the queues, so that one queue cannot starve the others.
         let share = (partitions_max / ids.len().max(1)).max(64);
-        let lists = sqlx::query_as::<_, DueList>(sql_file!("due_lists"))
+        sqlx::query_as(sql_file!("due_lists"))
             .bind(what.kind())
             .bind(ids)
             .bind(share as i64)
@@ -183,8 +201,7 @@ impl Store {
             .bind(overdue.as_secs_f64())
             .fetch_all(&self.claims)
             .timed("taking lists")
-            .await?;
-        Ok(Step::new(lists))
+            .await
     }
 
     /// Deletes up to `rows_max` expired rows from the first of these partitions, in one round trip. `with_hashes` lets

@@ -262,3 +262,23 @@ async fn a_busy_queue_gathers_its_next_step_unless_it_must_be_prompt() {
     assert_eq!(due.len(), 3);
     assert!(due.iter().all(|due| due.queue != gathering[2]));
 }
+
+/// A step takes a third of the partitions, and the lists are ordered so that the first takes every third id.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_steps_of_a_wide_backlog_visit_neighbouring_partitions() {
+    let db = expired(&["q"], 6_000, 1).await;
+    db.execute("UPDATE queen.queues SET dedup_window_seconds = 20000").await;
+    db.list_segments_by_hand(
+        "SELECT queue_id, now() - make_interval(secs => 9000 - id % 3 * 100 - id % 20), array_agg(id) \
+         FROM queen.log_partitions GROUP BY 1, 2",
+    )
+    .await;
+    let broker =
+        Broker::tuned(&db.url, |config| (config.retention.interval_ms, config.retention.batch_size) = (40, 200)).await;
+    eventually(PATIENCE * 6, async || db.row_counts().await["log_segments"] == 0).await;
+    broker.stop().await;
+    let in_dense_slices = "SELECT coalesce(sum(partitions), 0)::bigint FROM (SELECT count(*) AS partitions \
+        FROM queen.log_partitions GROUP BY xmin::text HAVING max(id) - min(id) < 2 * count(*)) s";
+    let dense: i64 = sqlx::query_scalar(in_dense_slices).fetch_one(&db.pool).await.unwrap();
+    assert!(dense >= 3_000, "{dense}");
+}
