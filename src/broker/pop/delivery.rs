@@ -116,6 +116,8 @@ pub struct Delivered {
     pub bytes: usize,
     /// The offset right after the delivered messages, if the message there is hidden from the consumer group.
     pub skipped: Option<Offset>,
+    /// Whether the read has found a message that is hidden from the group.
+    pub has_hidden: bool,
     /// Whether the delivery ends because this broker cannot decrypt the next message.
     pub is_before_undecryptable: bool,
     /// Whether the delivery ends because the next message would exceed the response's size limit.
@@ -134,11 +136,6 @@ impl Delivered {
     /// Whether the size limit has left out messages that no other pop can get until the lease ends.
     pub fn is_truncated(&self) -> bool {
         (self.is_before_size_limit || self.span.is_cut) && !self.span.claimed.lease_id.is_unordered()
-    }
-
-    /// Whether the read has met a message that is hidden from the group.
-    pub fn has_hidden(&self) -> bool {
-        self.skipped.is_some() || self.runs.iter().any(|run| !run.hidden.is_empty())
     }
 
     /// Takes the messages out of the delivery, because the group must skip those from `offset` on.
@@ -215,6 +212,7 @@ pub fn deliver(
                 end: None,
                 bytes: 0,
                 skipped: None,
+                has_hidden: false,
                 is_before_undecryptable: false,
                 is_before_size_limit: false,
                 has_replays: false,
@@ -274,6 +272,7 @@ fn read_run(
         let frame = frame.map_err(|error| damaged(partition, base_offset, &error))?;
         let offset = Offset(base_offset.0 + index as i64);
         if delivered.span.hides(offset, &frame, group) {
+            delivered.has_hidden = true;
             delivered.skipped.get_or_insert(offset);
             if delivered.end.is_none() {
                 return Ok(false);

@@ -7,6 +7,7 @@ mod delivery;
 mod endings;
 mod failures;
 mod features;
+mod hidden;
 mod history;
 mod limits;
 mod own_options;

@@ -158,11 +158,12 @@ impl Deliverer {
         mut claims: Claims,
         mut segments: Option<Segments>,
     ) -> BrokerResult<Served> {
-        let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
+        let mut spans = std::mem::take(&mut claims.spans);
         let mut deliverable = Deliverable::new();
         let (mut delivered, held, bytes) = loop {
             let (mut delivered, held, bytes) = self.read(request, spans, segments.take()).await?;
-            if delivered.iter().any(Delivered::has_hidden) && std::mem::take(&mut may_hide) {
+            // The code below needs ranges without gaps. Each pass removes at least one message from them.
+            if delivered.iter().any(|part| part.has_hidden) {
                 drop(held);
                 let leased = delivered.into_iter().map(|part| part.span).collect();
                 spans = Box::pin(self.finish_hidden(leased, &request.group, true)).await?;
