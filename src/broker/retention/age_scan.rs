@@ -116,6 +116,11 @@ impl Lists {
             listed.extend(scanned.live.iter().map(|id| id.0.unsigned_abs()));
             self.after = Some((scanned.what, scanned.list));
         }
+        // A busy queue adds lists faster than the scan reads them. Those that are younger than the scan can be
+        // skipped, because it only adds partitions with older data.
+        if let Some((_, last)) = self.after.as_mut().filter(|(_, last)| last.oldest_at > self.begun_at) {
+            last.oldest_at = DateTime::<Utc>::MAX_UTC;
+        }
     }
 
     /// Returns the partitions that hold segments or deduplication hashes, but are missing from `queen.log_age_lists`.

@@ -291,6 +291,27 @@ async fn a_look_for_work_reads_no_list_that_is_not_due() {
     assert!(read > 0 && read < 8 * LISTS, "{read} index entries read by {LOOKS} looks");
 }
 
+/// A busy queue adds lists faster than the repair scan reads them, so a scan that read them all would never end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_repair_scan_skips_the_lists_that_are_younger_than_itself() {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    broker.db.walked().await;
+    for (queue, partition) in [("busy", "old"), ("q", "listed"), ("q", "lost")] {
+        broker.push_ids(queue, partition, ["a"]).await;
+    }
+    broker.db.execute("UPDATE queen.log_segments SET created_at = now() - interval '1 hour'").await;
+    // The young lists name no existing partition, so the scan deletes those that it reads.
+    let listed = "SELECT queue_id, now() - interval '2 hours', ARRAY[id] FROM queen.log_partitions WHERE name <> 'lost'
+        UNION ALL SELECT id, now() + interval '1 hour', ARRAY[1000000 + n] FROM queen.queues, generate_series(1, 5000) AS n
+        WHERE name = 'busy'";
+    broker.db.list_segments_by_hand(listed).await;
+    broker.db.execute("UPDATE queen.loop_leases SET walk_after = 0 WHERE name = 'age_lists'").await;
+    broker.db.walked().await;
+    assert_eq!(entries(&broker.db, UNLISTED).await, []);
+    let (young_read, old) = (999, 3);
+    assert_eq!(lists(&broker.db).await.0, 5_000 - young_read + old);
+}
+
 /// Partitions whose next ages lie scattered hardly share lists with those of the same step: they are packed behind it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_of_scattered_ages_are_packed_behind_the_steps() {
