@@ -11,7 +11,8 @@ use super::{ConfigError, boolean};
 pub struct RetentionConfig {
     /// How often the broker checks each queue for messages that are past their retention time, in milliseconds. A queue
     /// that limits how long messages may wait (maxWaitTimeSeconds) is checked at least every 2 seconds, and so is a queue in
-    /// which many messages expire. If they are spread over thousands of partitions, they are collected for six intervals instead
+    /// which many messages expire. If they are spread over thousands of partitions, they are collected for six intervals instead,
+    /// unless the queue has maxWaitTimeSeconds or maxStoredBytes
     #[arg(long = "retention-interval-ms", env = "RETENTION_INTERVAL", value_name = "MS", default_value_t = 5_000)]
     pub interval_ms: u64,
 
