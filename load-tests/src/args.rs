@@ -29,6 +29,9 @@ pub struct Common {
     /// Size of one payload, as JSON, quotes included; at least 64.
     #[arg(long, global = true, value_name = "BYTES", default_value_t = 256)]
     pub payload: usize,
+    /// Send JSON events of at least 230 bytes, which compress as real ones do, instead of random text.
+    #[arg(long, global = true)]
+    pub events: bool,
     /// Multiply the number of connections, the backlog, the default rate and the size of the scenario.
     #[arg(long, global = true, value_name = "FACTOR", default_value_t = 1.0)]
     pub scale: f64,
@@ -169,6 +172,15 @@ pub enum Pattern {
     Scattered,
     /// Every message goes to another partition, also within one push. The number of active partitions has no effect.
     Distinct,
+    /// Every message goes to a random partition, as those of a fleet of devices do.
+    Random,
+}
+
+impl Pattern {
+    /// Whether the messages of one push go to different partitions.
+    pub fn spreads_pushes(self) -> bool {
+        matches!(self, Pattern::Distinct | Pattern::Random)
+    }
 }
 
 /// Flags of `million`; the number of partitions is --partitions.

@@ -7,6 +7,7 @@ mod broker_process;
 mod client;
 mod database_wire;
 mod engine;
+mod event;
 mod figures;
 mod ledger;
 mod payload;

@@ -2,11 +2,14 @@
 //!
 //! A payload is the JSON string `"<lane>.<seq>.<micros>.<filler>"`. The filler is a slice of one large random pool,
 //! at a place that follows from lane and sequence number: cheap to write, cheap to compare, and so rarely overlapping
-//! inside one segment that a compressor finds nothing to share.
+//! inside one segment that a compressor finds nothing to share. With `--events`, it is an [`event`] instead.
 
 use core::fmt::NumBuffer;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+use crate::args::Common;
+use crate::event;
 
 /// Room for the three numbers, the dots and the quotes.
 pub const PAYLOAD_BYTES_MIN: usize = 64;
@@ -17,6 +20,7 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 pub struct PayloadPool {
     text: Vec<u8>,
     payload_bytes: usize,
+    has_events: bool,
 }
 
 /// What a payload says about itself.
@@ -44,11 +48,19 @@ impl PayloadPool {
                 bits >>= 6;
             }
         }
-        Self { text, payload_bytes }
+        Self { text, payload_bytes, has_events: false }
+    }
+
+    /// The pool that the flags describe.
+    pub fn of(common: &Common) -> Self {
+        Self { has_events: common.events, ..Self::new(common.seed, common.payload) }
     }
 
     /// Appends the payload of one message, quotes included.
     pub fn write(&self, out: &mut Vec<u8>, lane: u32, seq: u32, due_us: u64) {
+        if self.has_events {
+            return event::write(out, &Stamp { lane, seq, due_us }, self.payload_bytes);
+        }
         let begin = out.len();
         out.push(b'"');
         push_number(out, u64::from(lane));
@@ -64,6 +76,9 @@ impl PayloadPool {
 
     /// Reads a payload back; `None` when any byte of it is not what [`PayloadPool::write`] wrote.
     pub fn read(&self, raw: &[u8]) -> Option<Stamp> {
+        if self.has_events {
+            return event::read(raw, self.payload_bytes);
+        }
         let text = raw.strip_circumfix(b"\"", b"\"")?;
         if raw.len() != self.payload_bytes {
             return None;

@@ -86,6 +86,7 @@ impl LaneChoice {
                 self.turn = (self.turn + 1) % owned;
                 self.turn
             }
+            Some((_, Pattern::Random)) => self.rng.random_range(0..owned),
             Some((active, _)) => {
                 // This producer's share of the second's window, over the lanes that it owns.
                 let share = active.div_ceil(self.producers).clamp(1, owned);
@@ -280,6 +281,21 @@ mod tests {
         }
         chosen.sort_unstable();
         assert!(chosen.into_iter().eq(0..lanes));
+    }
+
+    #[test]
+    fn the_random_pattern_repeats_lanes_and_gives_each_to_one_producer() {
+        let (lanes, producers) = (1_000, 4);
+        let mut owners = vec![None; 1_000];
+        for index in 0..producers {
+            let (active, stride, rng) = (Some((1, Pattern::Random)), coprime_stride(1_000), SmallRng::seed_from_u64(1));
+            let mut choice = LaneChoice { index, producers, lanes, turn: 0, active, stride, rng };
+            for _ in 0..lanes / producers {
+                assert_eq!(*owners[choice.next(0) as usize].get_or_insert(index), index);
+            }
+        }
+        // As many random draws as lanes reach about 63% of them.
+        assert!((550..700).contains(&owners.iter().flatten().count()));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::tally::Tally;
-use super::{Batch, Consumer, Peer, Producer};
+use super::{Batch, Consumer, Keys, Peer, Producer};
 use crate::args::Common;
 use crate::figures::Quantiles;
 use crate::payload::PayloadPool;
@@ -27,8 +27,7 @@ pub struct Shape {
     pub consumers: u32,
     pub push_batch: u32,
     pub pop_batch: u32,
-    /// Whether each message of a push goes to another partition. A lane then stands for `push_batch` partitions.
-    pub is_spread: bool,
+    pub keys: Keys,
     /// Producers wait while more messages than this are unacknowledged.
     pub backlog: u64,
 }
@@ -63,7 +62,7 @@ impl Driver {
     /// Connects the clients. The producers wait for [`Driver::offer`].
     pub async fn connect(peer: &impl Peer, common: &Common, shape: Shape) -> Result<Driver> {
         let drain_timeout = Duration::try_from_secs_f64(common.drain_timeout).context("--drain-timeout")?;
-        let tally = Arc::new(Tally::new(PayloadPool::new(common.seed, common.payload), shape.lanes));
+        let tally = Arc::new(Tally::new(PayloadPool::of(common), shape.lanes));
         let (schedule, mut clients) = (watch::Sender::new(None), JoinSet::new());
         for _ in 0..shape.consumers {
             let (mut consumer, tally) = (peer.consumer(shape.pop_batch).await?, tally.clone());
@@ -154,7 +153,7 @@ async fn produce(
         let (lane, first) = (number * own + pushes % own, pushes / own * shape.push_batch);
         let (part, due_us) = (Part { lane, first, count: shape.push_batch }, (due - tally.begun).as_micros() as u64);
         tally.pushed.fetch_add(shape.push_batch.into(), Relaxed);
-        producer.push(Batch { part, is_spread: shape.is_spread, due_us, pool: &tally.pool }).await?;
+        producer.push(Batch { part, keys: shape.keys, due_us, pool: &tally.pool }).await?;
         (slot, pushes) = (slot + shape.producers, pushes + 1);
     }
 }

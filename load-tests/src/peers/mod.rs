@@ -56,12 +56,23 @@ pub trait Consumer: Send + 'static {
     fn take(&mut self, tally: &Tally) -> impl Future<Output = Result<usize>> + Send;
 }
 
+/// How messages get their keys, which are partitions or subjects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    /// Each lane is one key.
+    OnePerLane,
+    /// Each lane has a key for every message of a push.
+    OnePerMessage,
+    /// Each message has a random one of its lane's keys.
+    #[cfg(any(test, feature = "compare"))]
+    Random { per_lane: u32 },
+}
+
 /// The messages of one push.
 #[derive(Clone, Copy)]
 pub struct Batch<'a> {
     part: Part,
-    /// Whether each message has a key of its own, instead of that of its lane.
-    is_spread: bool,
+    keys: Keys,
     due_us: u64,
     pool: &'a PayloadPool,
 }
@@ -70,7 +81,16 @@ impl Batch<'_> {
     /// The partition or subject of a message. No two lanes share one.
     fn key(self, seq: u32) -> u32 {
         let Part { lane, first, count } = self.part;
-        if self.is_spread { lane * count + (seq - first) } else { lane }
+        match self.keys {
+            Keys::OnePerLane => lane,
+            Keys::OnePerMessage => lane * count + (seq - first),
+            #[cfg(any(test, feature = "compare"))]
+            Keys::Random { per_lane } => {
+                use rand::{RngExt, SeedableRng};
+                let mut rng = rand::rngs::SmallRng::seed_from_u64(u64::from(lane) << 32 | u64::from(seq));
+                lane * per_lane + rng.random_range(0..per_lane)
+            }
+        }
     }
 
     /// Each message's number in its lane, and its payload.
@@ -87,14 +107,22 @@ impl Batch<'_> {
 mod tests {
     use super::*;
 
+    fn keys_of(lane: u32, first: u32, keys: Keys) -> Vec<u32> {
+        static POOL: std::sync::LazyLock<PayloadPool> = std::sync::LazyLock::new(|| PayloadPool::new(1, 64));
+        let batch = Batch { part: Part { lane, first, count: 3 }, keys, due_us: 0, pool: &POOL };
+        batch.messages().map(|(seq, _)| batch.key(seq)).collect()
+    }
+
     #[test]
     fn a_spread_batch_has_a_key_for_each_message_and_reuses_them_in_the_next_push() {
-        let pool = PayloadPool::new(1, 64);
-        let keys = |lane, first, is_spread| {
-            let batch = Batch { part: Part { lane, first, count: 3 }, is_spread, due_us: 0, pool: &pool };
-            batch.messages().map(|(seq, _)| batch.key(seq)).collect::<Vec<_>>()
-        };
-        assert_eq!([keys(0, 0, true), keys(1, 0, true), keys(1, 3, true)], [[0, 1, 2], [3, 4, 5], [3, 4, 5]]);
-        assert_eq!(keys(1, 3, false), [1, 1, 1]);
+        let spread = [(0, 0), (1, 0), (1, 3)].map(|(lane, first)| keys_of(lane, first, Keys::OnePerMessage));
+        assert_eq!(spread, [[0, 1, 2], [3, 4, 5], [3, 4, 5]]);
+        assert_eq!(keys_of(1, 3, Keys::OnePerLane), [1, 1, 1]);
+    }
+
+    #[test]
+    fn random_keys_cover_those_of_their_lane_and_no_others() {
+        let keys = (0..100).flat_map(|push| keys_of(2, 3 * push, Keys::Random { per_lane: 10 }));
+        assert!(keys.collect::<std::collections::BTreeSet<_>>().into_iter().eq(20..30));
     }
 }

@@ -7,6 +7,7 @@
 //! batch with one message (`AckAll`), which on a shared consumer would also acknowledge the other workers' messages.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
@@ -51,8 +52,14 @@ impl Layout {
 }
 
 impl Nats {
-    /// Starts it, and creates the streams and their consumers.
-    pub async fn start(program: &str, mode: Mode, setup: Setup, shape: Shape) -> Result<Nats> {
+    /// Starts it, and creates the streams and their consumers. `max_age` is also their deduplication window.
+    pub async fn start(
+        program: &str,
+        mode: Mode,
+        setup: Setup,
+        shape: Shape,
+        max_age: Option<Duration>,
+    ) -> Result<Nats> {
         let is_split = matches!(setup, Setup::Split | Setup::SplitAtomic);
         let layout = Layout {
             is_safe: mode == Mode::Safe,
@@ -71,7 +78,7 @@ impl Nats {
         server.spawn(Command::new(program).arg("-c").arg(file), port).await?;
         let version = async_nats::connect(format!("127.0.0.1:{port}")).await?.server_info().version;
         let nats = Nats { server, port, layout, connected_consumers: AtomicU32::new(0), version };
-        nats.create_streams().await?;
+        nats.create_streams(max_age.unwrap_or_default()).await?;
         Ok(nats)
     }
 
@@ -80,16 +87,29 @@ impl Nats {
         self.server.stop().await
     }
 
+    /// The memory of the server.
+    pub fn resident_bytes(&self) -> Option<u64> {
+        self.server.resident_bytes()
+    }
+
+    /// The size of the messages in all streams, as the server reports it.
+    pub async fn stored_bytes(&self) -> Result<u64> {
+        Ok(self.connect().await?.query_account().await?.storage)
+    }
+
     async fn connect(&self) -> Result<jetstream::Context> {
         Ok(jetstream::new(async_nats::connect(format!("127.0.0.1:{}", self.port)).await?))
     }
 
-    async fn create_streams(&self) -> Result<()> {
+    /// A `max_age` of zero means the defaults, which keep all messages.
+    async fn create_streams(&self, max_age: Duration) -> Result<()> {
         let context = self.connect().await?;
         for number in 0..self.layout.streams {
             let stream = stream::Config {
                 name: format!("load{number}"),
                 subjects: vec![format!("load{number}.*")],
+                max_age,
+                duplicate_window: max_age,
                 allow_atomic_publish: self.layout.is_atomic,
                 persist_mode: (!self.layout.is_safe).then_some(stream::PersistenceMode::Async),
                 ..Default::default()

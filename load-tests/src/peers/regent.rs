@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use super::driver::Shape;
-use super::{Batch, Consumer, Peer, Producer, Tally};
+use super::{Batch, Consumer, Keys, Peer, Producer, Tally};
 use crate::broker_process::BrokerProcess;
 use crate::client::{Connection, Endpoint, Request};
 use crate::sample::proc;
@@ -47,7 +47,7 @@ impl Regent {
 
     /// Lets a pop take as many partitions as it needs to fill its batch.
     pub fn with_pops_for(self, shape: Shape) -> Regent {
-        if shape.is_spread { Regent { pop_partitions: shape.pop_batch, ..self } } else { self }
+        if shape.keys == Keys::OnePerLane { self } else { Regent { pop_partitions: shape.pop_batch, ..self } }
     }
 
     fn client(&self, batch: u32) -> Client {
@@ -98,7 +98,7 @@ impl Producer for Client {
         let body = self.post.begin_post();
         body.extend_from_slice(b"{\"items\":[");
         let Part { lane, first, count } = batch.part;
-        let per_partition = if batch.is_spread { 1 } else { count };
+        let per_partition = if batch.keys == Keys::OnePerLane { count } else { 1 };
         for first in (first..first + count).step_by(per_partition as usize) {
             let partition = if self.is_ordered { batch.key(first) } else { 0 };
             let address = format!("\"queue\":\"load\",\"partition\":\"{partition}\"");

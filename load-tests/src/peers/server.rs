@@ -45,6 +45,11 @@ impl Server {
         self.children.iter().map(|child| proc::family_cpu_seconds(child.id()?.try_into().ok()?)).sum()
     }
 
+    /// The memory of its processes, without their children.
+    pub fn resident_bytes(&self) -> Option<u64> {
+        self.children.iter().map(|child| proc::rss_bytes(child.id()?.try_into().ok()?)).sum()
+    }
+
     /// Kills them and waits for that.
     pub async fn stop(mut self) -> Result<()> {
         while let Some(mut child) = self.children.pop() {

@@ -13,7 +13,7 @@ use crate::peers::regent::Regent;
 use crate::peers::setup::Setup;
 use crate::peers::sqs::Sqs;
 use crate::peers::table::Table;
-use crate::peers::{Mode, Peer};
+use crate::peers::{Keys, Mode, Peer};
 use crate::report::write_json;
 
 /// Producers wait while more messages are unacknowledged than this many full pops of every consumer.
@@ -110,7 +110,7 @@ impl Setting {
             #[cfg(feature = "compare")]
             Setting::NatsSafe | Setting::NatsFast => {
                 let shape = plan.traffic.shape();
-                let nats = crate::peers::nats::Nats::start(&plan.args.nats_server, mode, setup, shape).await?;
+                let nats = crate::peers::nats::Nats::start(&plan.args.nats_server, mode, setup, shape, None).await?;
                 let round = plan.measure(&nats).await;
                 nats.stop().await.and(round)
             }
@@ -178,7 +178,8 @@ impl Traffic {
             Traffic::Jobs100 => (64, 64, 64, 100, 100),
         };
         let backlog = u64::from(BACKLOG_POPS * consumers * pop_batch);
-        Shape { lanes, producers, consumers, push_batch, pop_batch, is_spread: self == Traffic::Devices, backlog }
+        let keys = if self == Traffic::Devices { Keys::OnePerMessage } else { Keys::OnePerLane };
+        Shape { lanes, producers, consumers, push_batch, pop_batch, keys, backlog }
     }
 
     fn offered(self, args: &CompareArgs) -> &[f64] {
@@ -293,6 +294,7 @@ pub async fn execute(common: &Common, args: &CompareArgs) -> Result<()> {
         peers.iter().all(|peer| peer.is_built_in()),
         "NATS and RabbitMQ need a build with `--features regent-load/compare`; or pass --peers regent,table-safe"
     );
+    ensure!(!(common.events && peers.contains(&Setting::Sqs)), "the peer sqs cannot send --events; pass --peers");
     let (mut rows, mut runs) = (Vec::new(), Vec::<Value>::new());
     for &traffic in or_all(&args.traffic) {
         let peers = contestants(peers, or_all(&args.setups), traffic);

@@ -109,7 +109,7 @@ pub(super) async fn measure(
 /// Chooses the partitions of each push. If each message has its own, a pop takes as many partitions as messages.
 pub(super) fn apply_pattern(traffic: &mut Traffic, common: &Common, active: u32, pattern: Pattern) {
     traffic.active = Some((active.clamp(1, traffic.lanes), pattern));
-    if pattern == Pattern::Distinct {
+    if pattern.spreads_pushes() {
         traffic.push_lanes = traffic.push_batch;
         traffic.pop_partitions = common.pop_partitions.unwrap_or(traffic.pop_batch).max(1);
     }

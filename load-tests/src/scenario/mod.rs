@@ -64,6 +64,9 @@ pub enum Scenario {
     Soak(SoakArgs),
     /// A fixed rate for 30 minutes, with retention, and with the database 2 ms away.
     Steady(SteadyArgs),
+    /// The traffic of `steady --pattern random` on NATS JetStream.
+    #[cfg(feature = "compare")]
+    SteadyNats(steady::nats::SteadyNatsArgs),
     /// A fixed rate before, beside and after a long database transaction.
     OpenTransaction(OpenTransactionArgs),
     /// Two brokers on one database, which write to each partition in turn.
@@ -102,6 +105,8 @@ pub async fn execute(scenario: &Scenario, common: &Common) -> Result<bool> {
         Scenario::Flood(args) => return flood::execute(common, args).await,
         Scenario::Backoff(args) => return backoff::execute(common, args).await,
         Scenario::Compare(args) => return compare::execute(common, args).await.map(|()| true),
+        #[cfg(feature = "compare")]
+        Scenario::SteadyNats(args) => return steady::nats::execute(common, args).await.map(|()| true),
         Scenario::State(args) => return state::execute(common, args).await,
     };
     for report in &reports {

@@ -9,8 +9,8 @@ use crate::args::Common;
 use crate::engine::{Bench, Workers};
 use crate::figures::Quantiles;
 use crate::ledger::{Verdict, Violation};
-use crate::peers::Peer;
 use crate::peers::driver::{Driver, Shape};
+use crate::peers::{Keys, Peer};
 use crate::run::{Phase, Run, Traffic};
 use crate::scenario::one_queue;
 
@@ -52,7 +52,7 @@ impl Load {
             consumers: traffic.consumers.try_into()?,
             push_batch: traffic.push_batch.try_into()?,
             pop_batch: traffic.pop_batch.try_into()?,
-            is_spread: false,
+            keys: Keys::OnePerLane,
             backlog: traffic.backlog,
         };
         let mut driver = Driver::connect(peer, common, shape).await?;

@@ -3,6 +3,8 @@
 
 mod chart;
 mod distance;
+#[cfg(feature = "compare")]
+pub mod nats;
 mod stalls;
 mod timeline;
 mod watch;
@@ -42,9 +44,15 @@ pub struct SteadyArgs {
     /// The time to add to each round trip between the broker and its database.
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 2)]
     distance_ms: u64,
-    /// The queue's retention period and deduplication window.
+    /// The queue's retention period.
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     retention: u32,
+    /// The queue's deduplication window [default: --retention].
+    #[arg(long, value_name = "SECONDS")]
+    dedup_window: Option<u32>,
+    /// The `max_wal_size` of the embedded database. A model with fewer partitions needs proportionally less, to write as many page images.
+    #[arg(long, value_name = "MIB", conflicts_with = "database_url", value_parser = clap::value_parser!(u32).range(32..))]
+    max_wal: Option<u32>,
     /// Length of the short run at full load. With --rate, there is no short run.
     #[arg(long, value_name = "SECONDS", default_value_t = 12.0, value_parser = positive)]
     short_run: f64,
@@ -73,6 +81,9 @@ pub async fn execute(common: &Common, args: &SteadyArgs) -> Result<Report> {
             Some(url) => url.clone(),
             None => new_database(&mut host, "steady").await?,
         };
+        if let Some(mib) = args.max_wal {
+            limit_wal(&url, mib).await?;
+        }
         broker.start(&[("DATABASE_URL", &distance::add(&url, Duration::from_millis(args.distance_ms))?)]).await?;
         let common = Common { database_url: Some(url), every: common.every.or(Some(60.0)), ..common.clone() };
         let sampler = Sampler::find(&common, broker.endpoint(), broker.pid(), host.pg_data_dir()).await;
@@ -95,15 +106,24 @@ pub(super) async fn new_database(host: &mut BrokerProcess, name: &'static str) -
     Ok(url.replace("/regent?", &format!("/{name}?")))
 }
 
+async fn limit_wal(url: &str, mib: u32) -> Result<()> {
+    let mut connection = postgres::connect(url).await?;
+    for sql in [format!("ALTER SYSTEM SET max_wal_size = '{mib}MB'"), "SELECT pg_reload_conf()".to_owned()] {
+        sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&mut connection).await.context("set max_wal_size")?;
+    }
+    postgres::close(connection).await;
+    Ok(())
+}
+
 async fn measure(bench: &mut Bench, args: &SteadyArgs) -> Result<Report> {
     let defaults = Defaults { lanes: ACTIVE_PARTITIONS, ..million::DEFAULTS };
     let mut traffic = traffic(&bench.common, one_queue("steady"), &defaults);
     million::apply_pattern(&mut traffic, &bench.common, ACTIVE_PARTITIONS, args.pattern);
     let run = bench.run("steady", traffic, true);
     let set_retention = async |is_enabled: bool| {
-        let seconds = args.retention;
+        let (seconds, window) = (args.retention, args.dedup_window.unwrap_or(args.retention));
         let options =
-            json!({ "retentionEnabled": is_enabled, "retentionSeconds": seconds, "dedupWindowSeconds": seconds });
+            json!({ "retentionEnabled": is_enabled, "retentionSeconds": seconds, "dedupWindowSeconds": window });
         configure(&run.endpoint(), &run.traffic.layout.queue(0), &options.to_string()).await
     };
     // Creating many partitions can take longer than the retention period.
@@ -122,7 +142,11 @@ async fn measure(bench: &mut Bench, args: &SteadyArgs) -> Result<Report> {
     };
     set_retention(true).await?;
     let (partitions, distance, retention) = (run.traffic.lanes, args.distance_ms, args.retention);
-    let spread = if args.pattern == Pattern::Distinct { ", one for each message" } else { "" };
+    let spread = match args.pattern {
+        Pattern::Distinct => ", one for each message",
+        Pattern::Random => " in random order",
+        Pattern::Rotating | Pattern::Scattered => "",
+    };
     let title = format!("{partitions} partitions{spread}, retention of {retention} s, database {distance} ms away");
     println!("{title}: offering {rate} messages per second\n{}", timeline::HEADING);
     let watch = Watch::start(&run, bench.common.database_url.as_deref().context("no database to watch")?).await?;

@@ -11,7 +11,7 @@ use crate::sample::Resources;
 
 pub(super) const HEADING: &str =
     "minute  messages/s    p99 ms  broker cores  PostgreSQL cores  broker MiB  database MiB";
-const MIB: f64 = 1_048_576.0;
+pub(super) const MIB: f64 = 1_048_576.0;
 
 /// One interval. Sizes are those at its end, and a figure that cannot be measured is `None`.
 #[derive(Debug, Default, Serialize)]
@@ -19,26 +19,31 @@ pub(super) struct Interval {
     pub minute: f64,
     pub acked_per_second: f64,
     /// From the scheduled time of the push to the delivery.
+    pub p50_ms: f64,
     pub p99_ms: f64,
     pub broker_cores: Option<f64>,
     pub postgres_cores: Option<f64>,
     pub broker_mib: Option<f64>,
     pub database_mib: Option<f64>,
+    pub wal_bytes_per_second: Option<f64>,
     /// Shows which table grows. It leaves out tables below one MiB.
-    table_bytes: BTreeMap<String, i64>,
+    pub table_bytes: BTreeMap<String, i64>,
 }
 
 impl Interval {
     /// Ends the interval, and resets the run's histogram of delivery times.
     pub fn close(run: &Run, minute: f64, counts: Counts, used: Resources) -> Self {
+        let delivery = run.figures.delivery.take();
         Self {
             minute,
             acked_per_second: counts.acked as f64 / used.seconds,
-            p99_ms: run.figures.delivery.take().p99_us as f64 / 1e3,
+            p50_ms: delivery.p50_us as f64 / 1e3,
+            p99_ms: delivery.p99_us as f64 / 1e3,
             broker_cores: used.broker_cpu_seconds.map(|cpu| cpu / used.seconds),
             postgres_cores: used.postgres_cpu_seconds.map(|cpu| cpu / used.seconds),
             broker_mib: used.broker_rss_bytes.map(|bytes| bytes as f64 / MIB),
             database_mib: used.table_bytes.zip(used.index_bytes).map(|(table, index)| (table + index) as f64 / MIB),
+            wal_bytes_per_second: used.wal_bytes.map(|bytes| bytes as f64 / used.seconds),
             table_bytes: used.tables.into_iter().filter(|(_, bytes)| *bytes as f64 >= MIB).collect(),
         }
     }
