@@ -39,7 +39,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: regent }
       containers:
         - name: regent
-          image: regent:0.8.0
+          image: regent:0.9.0
           env:
             - name: REGENT_DATABASE_URL
               valueFrom: { secretKeyRef: { name: regent, key: database-url } }
