@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
+from . import fleet_parts
 from .results import Row
 from .runner import Runner
 
@@ -124,4 +125,6 @@ PARTS: dict[str, Callable[[Runner], list[Row]]] = {
     "jobs": partial(job_libraries, arguments='"$BINARY"', jobs=100_000),
     "transactions": partial(job_libraries, arguments='"$BINARY" --in-transactions', warmup=2, duration=5),
     "backoff": backoff,
+    "sustained": fleet_parts.sustained,
+    "history": fleet_parts.history,
 }

@@ -11,10 +11,13 @@ from pathlib import Path
 from typing import Any, NotRequired, TypedDict, cast
 
 FILE = "docs/reference/benchmarks.json"
+CHART = "docs/reference/steady.svg"
 # The same threshold as in `regent-load compare`.
 CARRIED_MIN = 0.95
 # No figure of these parts is compared with another part's. Each records its own setup, so it can be measured later on another binary.
-STANDALONE = {"backoff", "jobs", "transactions"}
+STANDALONE = {"backoff", "jobs", "transactions", "sustained", "history"}
+# These take so long that they run only if they are named. A new results file keeps their figures.
+LONG = {"sustained", "history"}
 
 # The conditions and figures of one measurement. `offered` is a fixed rate, or None for full load.
 Row = dict[str, Any]
@@ -78,6 +81,12 @@ def resume(saved: Results, current: Results) -> Results:
     if (saved["binary_sha256"], saved["machine"]) != (current["binary_sha256"], current["machine"]):
         raise BenchError(f"{FILE} is from another binary or machine. Run `make bench` without part names.")
     return saved
+
+
+def restart(root: Path, current: Results) -> Results:
+    """Returns new results, with only the long parts of the saved ones."""
+    saved = load(root)["parts"] if (root / FILE).exists() else {}
+    return {**current, "parts": {name: part for name, part in saved.items() if name in LONG}}
 
 
 def load(root: Path) -> Results:

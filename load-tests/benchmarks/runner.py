@@ -17,20 +17,23 @@ from programs import KILL_SECONDS, broker_template, running_broker
 
 from .results import STANDALONE, BenchError, Results, Row, save, setup_of
 
+# A command may take this much longer than its --duration.
 COMMAND_SECONDS_MAX = 1800
 TRIAL_LIMITS = {"rounds": 1, "warmup": 0.2, "duration": 0.7, "moderate": 0.5, "idle": 1, "settle": 1, "partitions": 20_000, "jobs": 1_000}
+TRIAL_LIMITS |= {"short_run": 1, "every": 0.7}
 
 
 class Runner:
     """Records commands with variables in place of this machine's paths and ports."""
 
-    def __init__(self, target: Path, is_trial: bool) -> None:
-        self.target = target
+    def __init__(self, target: Path, root: Path, is_trial: bool) -> None:
+        self.target, self.root = target, root
         self.limits = TRIAL_LIMITS if is_trial else {}
         self.commands: list[str] = []
         self.versions: dict[str, str] = {}
         self.variables = {
             "BINARY": f"{target}/release/regent",
+            "CHART": f"{target}/steady.svg",
             "CMD": broker_template(target / "release/regent"),
             "NATS_SERVER": f"{target}/nats/bin/nats-server",
             "RABBITMQ_SERVER": os.environ.get("RABBITMQ_SERVER") or f"{target}/rabbitmq/bin/rabbitmq-server",
@@ -52,7 +55,7 @@ class Runner:
         words = [Template(word).substitute(self.variables) for word in shlex.split(arguments)]
         with tempfile.TemporaryDirectory(prefix="regent-bench-") as folder:
             report = Path(folder, "report.json")
-            execute([str(program), *words, "--json", str(report)])
+            execute([str(program), *words, "--json", str(report)], flags.get("duration", 0) + COMMAND_SECONDS_MAX)
             return dict(json.loads(report.read_bytes()))
 
     def load_new_broker(self, arguments: str, **flags: float) -> list[dict[str, Any]]:
@@ -65,10 +68,10 @@ class Runner:
                 return self.load(f'{arguments} --url "$URL"', **flags)
 
 
-def execute(command: list[str]) -> None:
+def execute(command: list[str], seconds_max: float) -> None:
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, start_new_session=True)
     try:
-        if process.wait(COMMAND_SECONDS_MAX) != 0:
+        if process.wait(seconds_max) != 0:
             raise BenchError(f"{Path(command[0]).name} exited with {process.returncode}")
     finally:
         if process.poll() is None:

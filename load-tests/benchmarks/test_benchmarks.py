@@ -184,11 +184,11 @@ class Benchmarks(unittest.TestCase):
 
     def test_the_parts_after_a_failed_part_are_saved(self) -> None:
         def failing(_: Runner) -> list[Row]:
-            execute([sys.executable, "-c", "raise SystemExit(1)"])
+            execute([sys.executable, "-c", "raise SystemExit(1)"], 60)
             return []
 
         del self.results["parts"]["sizing"]
-        runner = Runner(self.root, False)
+        runner = Runner(self.root, self.root, False)
         with self.assertRaisesRegex(BenchError, "ARGS='sizing'"):
             run_parts({"sizing": failing, "million": lambda _: [{"rate": 1.23456}]}, runner, self.results, self.root, self.results)
         self.assertEqual(results.load(self.root)["parts"]["million"]["rows"], [{"rate": 1.235}])
