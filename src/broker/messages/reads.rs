@@ -122,10 +122,11 @@ impl Reads {
         let keys: Vec<SegmentKey> = left_out().map(|row| (row.partition, row.base_offset)).collect();
         if !keys.is_empty() {
             held = self.memory.cover(held, Purpose::Request, cost(first_read + more)).await?;
-            let mut frames = self.read_frames(&keys, more).await?;
+            let frames = self.read_frames(&keys, more).await?;
             for rows in &mut rows {
                 for row in rows.iter_mut().filter(|row| row.frames.is_empty()) {
-                    row.frames = frames.remove(&(row.partition, row.base_offset)).unwrap_or_default();
+                    // On an unordered queue, several ranges can lie in one segment.
+                    row.frames = frames.get(&(row.partition, row.base_offset)).cloned().unwrap_or_default();
                 }
                 // A segment that is still empty was deleted by retention after its size was read. Drop it.
                 rows.retain(|row| !row.frames.is_empty());

@@ -202,3 +202,24 @@ async fn a_waiting_receive_outlasts_an_outage_that_ends_native_pops() {
         });
     assert_eq!(received.unwrap()["Messages"][0]["Body"], "after");
 }
+
+/// The redelivered message and the new ones are separate ranges, which share a segment that is too large for the first read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fifo_group_stays_in_order_when_a_restarted_broker_reads_large_messages() {
+    let broker = TestBroker::start().await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    sqs.create("q.fifo", json!({})).await.unwrap();
+    let entry = |id: &&str| {
+        let filler: String = (0..4_000).map(|_| format!("{:016x}", rand::random::<u64>())).collect();
+        json!({ "Id": id, "MessageBody": format!("{id}{filler}"), "MessageGroupId": "g", "MessageDeduplicationId": id })
+    };
+    for ids in [&["m0", "m1"][..], &["m2"]] {
+        let entries: Vec<Value> = ids.iter().map(entry).collect();
+        sqs.on("q.fifo", "SendMessageBatch", json!({ "Entries": entries })).await.unwrap();
+    }
+    sqs.receive("q.fifo", json!({ "MaxNumberOfMessages": 1, "VisibilityTimeout": 0 })).await.unwrap();
+
+    let broker = broker.restart().await;
+    let received = Sqs::new(broker.address, Protocol::Json).receive("q.fifo", json!({})).await.unwrap();
+    assert_eq!(bodies(&received).iter().map(|body| &body[..2]).collect::<Vec<_>>(), ["m0", "m1", "m2"]);
+}
