@@ -136,6 +136,21 @@ impl Store {
     /// Durably finishes the offsets after `committed` up to `batch_end` of each range. Returns for each whether it was
     /// finished, which requires that its lease is live and covers all of it.
     pub async fn finish_ranges(&self, ranges: &[PositionalAdvance], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
+        self.finish(ranges, on_locked, false).await
+    }
+
+    /// Finishes messages that no consumer will receive, even if their lease has expired, as that of an SQS receive with
+    /// a visibility timeout of 0 always has.
+    pub async fn finish_hidden(&self, ranges: &[PositionalAdvance]) -> StoreResult<()> {
+        self.finish(ranges, OnLocked::Wait, true).await.map(drop)
+    }
+
+    async fn finish(
+        &self,
+        ranges: &[PositionalAdvance],
+        on_locked: OnLocked,
+        may_have_expired: bool,
+    ) -> StoreResult<Vec<bool>> {
         let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
         let result: StoreResult<Vec<i32>> = sqlx::query_scalar(sql_file!("finish"))
             .bind(ranges.iter().map(|range| range.partition.0).collect::<Vec<_>>())
@@ -144,6 +159,7 @@ impl Store {
             .bind(ranges.iter().map(|range| range.committed.0).collect::<Vec<_>>())
             .bind(ranges.iter().map(|range| range.batch_end.0).collect::<Vec<_>>())
             .bind(if on_locked == OnLocked::Wait { "0" } else { "100ms" })
+            .bind(may_have_expired)
             .fetch_all(&mut connection)
             .timed("ack flush")
             .await;

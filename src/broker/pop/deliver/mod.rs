@@ -36,7 +36,7 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::reads::{Reads, Segments};
 use crate::broker::ready::ReadyIndex;
 use crate::ids::{GroupId, Offset};
-use crate::store::cursors::acks::advances::{OnLocked, PositionalAdvance};
+use crate::store::cursors::acks::advances::PositionalAdvance;
 use crate::store::cursors::claims::leases::LeaseList;
 use crate::store::messages::segments::Span;
 use crate::store::unordered::leases::Unacked;
@@ -463,7 +463,7 @@ impl Deliverer {
             visible.push(span);
         }
         if !hidden.is_empty() {
-            self.store.finish_ranges(&hidden, OnLocked::Wait).await?;
+            self.store.finish_hidden(&hidden).await?;
         }
         // Other messages may wait for these, or for their slots and tokens.
         for (&(partition, group), &is_limited) in &cursors {
