@@ -55,9 +55,13 @@ impl AgeScan {
         };
         let lists = self.lists.get_or_insert_with(|| Lists { begun_at: now, ..Lists::default() });
         if !lists.all_read {
-            let page = store.page_lists(lists.after, PAGE).await?;
+            // A busy queue lists more than a page of partitions per cycle, so the scan can only reach the end if it
+            // does not check those that were listed after its start.
+            let young = lists.begun_at..now;
+            let mut page = store.page_lists(lists.after, PAGE, Some(&young)).await?;
             lists.read(&page);
             if !page.is_empty() {
+                page.retain(|scanned| !young.contains(&scanned.list.oldest_at));
                 pack(store, &page).await?;
                 return Ok(0);
             }
@@ -96,7 +100,7 @@ impl AgeScan {
     /// while [`AgeScan::page`] is loading the table.
     pub async fn pack_behind(&mut self, store: &Store) -> BrokerResult<()> {
         while self.stepped >= PAGE as usize && self.lists.as_ref().is_none_or(|lists| lists.all_read) {
-            let page = store.page_lists(self.packed, PAGE).await?;
+            let page = store.page_lists(self.packed, PAGE, None).await?;
             pack(store, &page).await?;
             self.packed = page.last().map(|last| (last.what, last.list));
             self.stepped -= PAGE as usize;
@@ -115,11 +119,6 @@ impl Lists {
             };
             listed.extend(scanned.live.iter().map(|id| id.0.unsigned_abs()));
             self.after = Some((scanned.what, scanned.list));
-        }
-        // A busy queue adds lists faster than the scan reads them. Those that are younger than the scan can be
-        // skipped, because it only adds partitions with older data.
-        if let Some((_, last)) = self.after.as_mut().filter(|(_, last)| last.oldest_at > self.begun_at) {
-            last.oldest_at = DateTime::<Utc>::MAX_UTC;
         }
     }
 

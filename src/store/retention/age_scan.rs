@@ -1,6 +1,7 @@
 //! A background scan that repairs `queen.log_age_lists`, the table by which retention finds partitions with old data.
 //! It first reads that table, and merges its small rows. It then reads all partitions, and adds those that are missing.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
@@ -77,11 +78,12 @@ impl Store {
     }
 
     /// Reads the rows of `queen.log_age_lists` after the key `after`, until they name about `partitions_max`
-    /// partitions.
+    /// partitions. Those in rows that are dated in `unchecked` do not count, and are all reported as live.
     pub async fn page_lists(
         &self,
         after: Option<(Aged, AgeList)>,
         partitions_max: i64,
+        unchecked: Option<&Range<DateTime<Utc>>>,
     ) -> StoreResult<Vec<ScannedList>> {
         let (kind, queue, oldest_at, id) = match after {
             Some((what, list)) => (what.kind(), list.queue.0, list.oldest_at, list.id),
@@ -94,6 +96,8 @@ impl Store {
             .bind(id)
             .bind(LISTS_MAX)
             .bind(partitions_max)
+            .bind(unchecked.map(|times| times.start))
+            .bind(unchecked.map(|times| times.end))
             .fetch_all(&self.claims)
             .timed("walking partitions")
             .await?;

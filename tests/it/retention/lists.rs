@@ -291,25 +291,39 @@ async fn a_look_for_work_reads_no_list_that_is_not_due() {
     assert!(read > 0 && read < 8 * LISTS, "{read} index entries read by {LOOKS} looks");
 }
 
-/// A busy queue adds lists faster than the repair scan reads them, so a scan that read them all would never end.
+/// A busy queue lists partitions faster than the repair scan can check them, so a scan that checked them all would never end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_repair_scan_skips_the_lists_that_are_younger_than_itself() {
+async fn a_page_of_the_repair_scan_has_any_number_of_unchecked_partitions() {
+    let db = TestBroker::start().await.stop_keeping_the_database().await;
+    db.add_age_lists(
+        "SELECT 0, 1, now() + make_interval(hours => hour), ARRAY(SELECT generate_series(1, 100))
+           FROM (VALUES (-2, 1), (0, 500), (2, 500)) AS ages (hour, lists), generate_series(1, lists)",
+    )
+    .await;
+    let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
+    let page = db.store().await.page_lists(None, 300, Some(&(now - hour..now + hour))).await.unwrap();
+    // None of the partitions exists, so a list that was checked has no live one.
+    let live: Vec<usize> = page.iter().map(|scanned| scanned.live.len()).collect();
+    assert_eq!(live, [&[0][..], &[100; 500], &[0; 2]].concat());
+}
+
+/// Retention dates the list of a postponed partition in the future, behind those of new pushes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_repair_scan_adds_a_lost_partition_but_no_postponed_one() {
     let broker = TestBroker::sweeping(Road::Fused).await;
     broker.db.walked().await;
-    for (queue, partition) in [("busy", "old"), ("q", "listed"), ("q", "lost")] {
-        broker.push_ids(queue, partition, ["a"]).await;
+    for partition in ["postponed", "lost"] {
+        broker.push_ids("q", partition, ["a"]).await;
     }
     broker.db.execute("UPDATE queen.log_segments SET created_at = now() - interval '1 hour'").await;
-    // The young lists name no existing partition, so the scan deletes those that it reads.
-    let listed = "SELECT queue_id, now() - interval '2 hours', ARRAY[id] FROM queen.log_partitions WHERE name <> 'lost'
-        UNION ALL SELECT id, now() + interval '1 hour', ARRAY[1000000 + n] FROM queen.queues, generate_series(1, 5000) AS n
-        WHERE name = 'busy'";
+    let listed = "SELECT queue_id, now() + interval '2 hours', ARRAY[id] FROM queen.log_partitions WHERE name = 'postponed'
+        UNION ALL SELECT id, now() + interval '1 hour', ARRAY[1000000 + n] FROM queen.queues, generate_series(1, 2000) AS n";
     broker.db.list_segments_by_hand(listed).await;
     broker.db.execute("UPDATE queen.loop_leases SET walk_after = 0 WHERE name = 'age_lists'").await;
     broker.db.walked().await;
-    assert_eq!(entries(&broker.db, UNLISTED).await, []);
-    let (young_read, old) = (999, 3);
-    assert_eq!(lists(&broker.db).await.0, 5_000 - young_read + old);
+    let counts = "SELECT count(*) FROM queen.log_partitions p
+        JOIN queen.log_age_lists l ON l.kind = 0 AND p.id = ANY (l.partition_ids) GROUP BY p.id";
+    assert_eq!(sqlx::query_scalar::<_, i64>(counts).fetch_all(&broker.db.pool).await.unwrap(), [1, 1]);
 }
 
 /// Partitions whose next ages lie scattered hardly share lists with those of the same step: they are packed behind it.
