@@ -18,7 +18,7 @@ pub enum SubscriptionMode {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Pop")]
 pub struct PopConfig {
-    /// Where a new consumer group starts reading if neither the pop nor the queue specifies it: "new" skips existing
+    /// Where a new consumer group starts reading if its pop does not say: "new" skips existing
     /// messages, and "all" starts at the oldest stored message
     #[arg(
         long = "default-subscription-mode",
