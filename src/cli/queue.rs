@@ -184,7 +184,11 @@ impl Queue {
             options = read_options(path)
                 .map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
             // The file may nest the options under an `options` key, as the output of `regent queue NAME --json` does.
-            if let Some(Value::Object(mut inner)) = options.remove("options") {
+            if let Some(Value::Object(mut inner)) = options.get("options").cloned() {
+                // Such an output has a `retryLimit` even if none is set.
+                if options.contains_key("createdAt") {
+                    inner = options::chosen(&options.clone().into());
+                }
                 inner.extend(options.into_iter().filter(|(name, _)| setting(name).is_some()));
                 options = inner;
             }
@@ -244,7 +248,7 @@ impl Queue {
         let mut after = broker.post("/api/v1/configure", &body).await?;
         after["created"] = before.is_none().into();
         out.print_result(&after, |out| match &before {
-            Some(before) => show_changes(before, &after, out),
+            Some(before) => show_changes(before, &after, &planned, out),
             None => out.line(format!("Created queue {name}.")),
         })
     }
@@ -264,7 +268,10 @@ impl Queue {
             table.row([figure("pending"), figure("processing"), figure("total"), figure("deadLetter"), segments]);
             table.print(out, "")?;
             if let Some(bytes @ 1..) = queue["retainedBytes"].as_i64() {
-                out.line(format!("The messages take about {}.", size::format(bytes)))?;
+                let has_limit = queue["options"]["maxStoredBytes"].is_number();
+                let overhead =
+                    if has_limit { ", and maxStoredBytes also counts their segments and partitions" } else { "" };
+                out.line(format!("The messages take about {}{overhead}.", size::format(bytes)))?;
             }
             out.line("")?;
             show_groups(&groups, out)?;

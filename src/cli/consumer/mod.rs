@@ -51,7 +51,8 @@ struct Subscription {
     #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     partition: Option<String>,
     /// Where a new consumer group begins: "start", "end", an age such as 15m, or a time such as "2030-01-31 14:00". An
-    /// existing group continues from its position. A new group needs this option if it would repeat finished messages [default: start]
+    /// existing group continues from its position. regent consume needs this option for a new group that would repeat
+    /// finished messages [default: start]
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     from: Option<String>,
     /// Receive only the newest message of each partition, and skip the older ones. The group's first pop fixes this choice

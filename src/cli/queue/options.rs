@@ -82,7 +82,18 @@ fn request(options: Value) -> CliResult<ConfigureRequest> {
 
 /// Parses the options in the broker's description of a queue.
 pub fn stored(queue: &Value) -> Option<QueueOptions> {
-    request(queue["options"].clone()).ok()?.apply(None).ok()
+    request(chosen(queue).into()).ok()?.apply(None).ok()
+}
+
+/// Returns the options in the broker's description of a queue, with null for a `retryLimit` that no user has set.
+pub fn chosen(queue: &Value) -> Map<String, Value> {
+    let mut options = queue["options"].as_object().cloned().unwrap_or_default();
+    let is_unset =
+        |limit: &&mut Value| **limit == QueueOptions::default().retry_limit && queue["retryLimitDeclared"] != true;
+    if let Some(limit) = options.get_mut("retryLimit").filter(is_unset) {
+        *limit = Value::Null;
+    }
+    options
 }
 
 /// Adds `retentionEnabled` to the `changes` if one of their periods turns retention on. The command decides this itself,
@@ -165,7 +176,7 @@ pub fn plain(value: &Value) -> String {
 }
 
 /// Prints the options that a configure request changed, by comparing the earlier `queue` with the `response`.
-pub fn show_changes(queue: &Value, response: &Value, out: &mut Out) -> CliResult {
+pub fn show_changes(queue: &Value, response: &Value, planned: &QueueOptions, out: &mut Out) -> CliResult {
     let (before, mut after) = (&queue["options"], response["options"].clone());
     (after["namespace"], after["task"]) = (response["namespace"].clone(), response["task"].clone());
     let (old, new) = (stored(queue), stored(&json!({ "options": after })));
@@ -173,6 +184,16 @@ pub fn show_changes(queue: &Value, response: &Value, out: &mut Out) -> CliResult
     let mut table = Table::new(&["option", "before", "after"]);
     for name in names.filter(|name| before[name] != after[name]).collect::<std::collections::BTreeSet<_>>() {
         table.row([name.clone(), shown(name, old.as_ref(), &before[name]), shown(name, new.as_ref(), &after[name])]);
+    }
+    // The response does not say whether the default limit is set.
+    if let Some(old) = old.filter(|old| old.retry_limit == planned.retry_limit)
+        && old.has_declared_retry_limit() != planned.has_declared_retry_limit()
+    {
+        let limit = |options: &QueueOptions| match options.has_declared_retry_limit() {
+            true => options.retry_limit.to_string(),
+            false => "(not set)".to_owned(),
+        };
+        table.row(["retryLimit".to_owned(), limit(&old), limit(planned)]);
     }
     table.print(out, "The queue exists, and no option has changed.")
 }

@@ -169,6 +169,9 @@ models! {
         /// Present if the queue is paused.
         #[serde(skip_serializing_if = "Option::is_none")]
         paused_at: Option<Time>,
+        /// Present if a user has set `retryLimit` to its default value, with which workers no longer hold a failing job.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        retry_limit_declared: Option<bool>,
     }
 
     /// A partition with its message counts.
@@ -330,6 +333,7 @@ pub async fn queue(state: AppState, caller: Caller, Path(name): Path<String>) ->
             tags: profile.tags.clone(),
         }),
         paused_at: queue.paused_at.map(Time::millis),
+        retry_limit_declared: queue.options.declares_default_retry_limit().then_some(true),
     }))
 }
 

@@ -124,6 +124,11 @@ impl QueueOptions {
         is_retry_limit_set(self.retry_limit, self.declared_retry_limit)
     }
 
+    /// Whether a user has chosen the retry limit, although its value does not show that.
+    pub fn declares_default_retry_limit(&self) -> bool {
+        self.retry_limit == RETRY_LIMIT_DEFAULT && self.has_declared_retry_limit()
+    }
+
     /// Whether a user has chosen `lease_time`. That ends when an SQS request or an older broker changes it.
     pub fn has_declared_lease(&self) -> bool {
         self.lease_time > 0 && self.declared_lease_time == Some(self.lease_time)

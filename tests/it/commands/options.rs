@@ -209,3 +209,25 @@ async fn a_strict_request_with_an_option_without_effect_changes_nothing() {
     broker.configure("q", json!({"retryDelay": 5, "priority": 2})).await;
     strictly(json!({"retryBackoff": 2})).await.expect(200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_retry_limit_is_shown_and_copied_as_set_or_not_set() {
+    const HOLDS: &str = "It is not set, so Regent's workers retry";
+    let (broker, folder) = (TestBroker::start().await, tempfile::tempdir().unwrap());
+    let file = folder.path().join("q.json");
+    broker.configure("q", json!({})).await;
+    for (change, printed, is_set) in [
+        ("leaseTime=2m", "leaseTime", false),
+        ("retryLimit=3", "retryLimit  (not set)  3", true),
+        ("retryLimit=3", "no option has changed", true),
+        ("retryLimit=", "retryLimit  3       (not set)", false),
+    ] {
+        super::script(&broker, &[(0, &format!("queue q --set {change}"), printed)]).await;
+        std::fs::write(&file, answers(&broker, &["queue", "q"]).await.to_string()).unwrap();
+        answers(&broker, &["queue", "copy", "--create", "--file", file.to_str().unwrap()]).await;
+        for queue in ["q", "copy"] {
+            let shown = super::says(&broker, 0, &["queue", queue]).await;
+            assert_eq!(shown.contains(HOLDS), !is_set, "{queue} after {change}: {shown}");
+        }
+    }
+}
