@@ -192,6 +192,10 @@ impl Deployment {
         for queue in self.db().queue_names().await {
             self.clients()[0].delete_queue(&queue).await;
         }
+        // Retention would take the rows that the next history backdates for rows from the time of a wrong clock.
+        for TestCell { db, .. } in &self.cells {
+            db.execute("DELETE FROM queen.clock_corrections").await;
+        }
         if self.serving.get() != cell {
             self.switch_cells().await;
         }
