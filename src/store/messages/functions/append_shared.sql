@@ -1,5 +1,13 @@
 -- Appends to partitions that other writers may have extended (`shared.rs`). `sql/append_shared.sql` describes the parameters.
 
+-- Locks a partition, and returns its address. This is a function because it needs a new snapshot: a lock by an outdated address may have
+-- taken the row's newest version already, and locking that again through the old version can deadlock with a waiting writer.
+CREATE OR REPLACE FUNCTION queen.lock_newest_version(part bigint) RETURNS tid LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (SELECT ctid FROM queen.log_partitions WHERE id BETWEEN part AND part ORDER BY id DESC LIMIT 1 FOR NO KEY UPDATE);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.lock_newest_version TO PUBLIC;
+
 -- Stores each segment at the end of its partition, which is `shift` offsets later than the broker expected. Returns a row for each segment
 -- that it stored, with the hashes at those offsets if the queue deduplicates.
 --
@@ -15,7 +23,7 @@ DECLARE
     addresses constant tid[] := ARRAY (
         SELECT coalesce(
             (SELECT ctid FROM queen.log_partitions WHERE ctid BETWEEN u.hint AND u.hint AND id + 0 = u.id FOR NO KEY UPDATE),
-            (SELECT ctid FROM queen.log_partitions WHERE id BETWEEN u.id AND u.id ORDER BY id DESC LIMIT 1 FOR NO KEY UPDATE))
+            queen.lock_newest_version(u.id))
         FROM (SELECT unnest(ids), unnest(hints)::tid) AS u (id, hint));
     clock constant timestamptz := clock_timestamp();
 BEGIN

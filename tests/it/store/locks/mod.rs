@@ -140,3 +140,36 @@ async fn a_deleted_group_owes_nothing_while_its_cursors_are_there() {
     assert_eq!(pending().await, (json!(0), json!(0)));
     tx.rollback().await.unwrap();
 }
+
+/// A lock by an outdated address also takes the row's newest version. Locking it again through the old version could deadlock with a
+/// waiting writer, if new cursors held the row `FOR KEY SHARE`. No order of requests forces this, so the test repeats them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_appends_with_outdated_addresses_do_not_deadlock() {
+    const APPEND: &str =
+        "SELECT FROM queen.append_shared($1, $2, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+        '{}', '{}', '{}', NULL, NULL, NULL)";
+    const ADDRESSES: &str =
+        "SELECT array_agg(id ORDER BY id), array_agg(ctid::text ORDER BY id) FROM queen.log_partitions";
+    let broker = TestBroker::start().await;
+    for partition in ["a", "b", "c"] {
+        broker.push_ids("q", partition, ["m"]).await;
+    }
+    let db = broker.stop_keeping_the_database().await;
+    let pool = sqlx::postgres::PgPoolOptions::new().max_connections(8).connect(&db.url).await.unwrap();
+    let work = async |is_writer: bool| {
+        for _ in 0..300 {
+            let mut tx = pool.begin().await.unwrap();
+            let sql = if is_writer {
+                let (ids, hints): (Vec<i64>, Vec<String>) =
+                    sqlx::query_as(ADDRESSES).fetch_one(&mut *tx).await.unwrap();
+                sqlx::query(APPEND).bind(ids).bind(hints).execute(&mut *tx).await.unwrap();
+                "UPDATE queen.log_partitions SET last_write_at = now()"
+            } else {
+                "SELECT pg_sleep(0.002) FROM (SELECT FROM queen.log_partitions ORDER BY id FOR KEY SHARE) p"
+            };
+            sqlx::query(sql).execute(&mut *tx).await.unwrap();
+            tx.commit().await.unwrap();
+        }
+    };
+    futures_util::future::join_all((0..8).map(|nth| work(nth < 6))).await;
+}
