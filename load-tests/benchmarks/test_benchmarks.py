@@ -215,3 +215,21 @@ class Benchmarks(unittest.TestCase):
         saved = results.load(self.root)
         self.assertEqual(results.resume(saved, results.begin(self.root, Path(__file__))), self.results)
         self.assertRaisesRegex(BenchError, "another binary", results.resume, saved, results.begin(self.root, self.root / "README.md"))
+
+    def test_new_results_keep_only_the_long_parts(self) -> None:
+        self.results["parts"]["sustained"] = {"seconds": 1, "commands": [], "rows": [{"rate": 7}]}
+        results.save(self.root, self.results)
+        restarted = results.restart(self.root, results.begin(self.root, self.root / "README.md"))
+        self.assertEqual(restarted["parts"], {"sustained": self.results["parts"]["sustained"]})
+
+    def test_a_long_run_has_the_costs_of_its_last_third_and_fails_if_it_falls_behind(self) -> None:
+        early = {"minute": 1, "acked_per_second": 6_000, "broker_cores": 0.1, "postgres_cores": 0.1, "wal_bytes_per_second": 1}
+        early |= {"p50_ms": 1, "p99_ms": 900, "broker_mib": 10, "database_mib": 10}
+        late = early | {"minute": 3, "postgres_cores": 0.6, "wal_bytes_per_second": 12e6, "p99_ms": 20}
+        extra = {"short_run_per_second": None, "offered_per_second": 6_000}
+        runner = Mock(versions={}, limits={})
+        runner.load.return_value = [{"series": [early, early, late], "extra": extra, "versions": {"broker": "1", "postgres": "18"}}]
+        (row,) = PARTS["history"](runner)
+        self.assertEqual([round(row[key]) for key in ("postgres_cpu_us", "wal_bytes", "p99_ms", "worst_p99_ms")], [100, 2_000, 20, 900])
+        late["acked_per_second"] = 5_000
+        self.assertRaisesRegex(BenchError, "only 5000 of 6000", PARTS["history"], runner)

@@ -179,6 +179,12 @@ async fn short_run(bench: &Bench, run: &Arc<Run>, args: &SteadyArgs) -> Result<f
     ensure!(rate > 0.0, "the short run completed no message");
     run.enter(Phase::Drain);
     producers.join().await?;
+    // Its backlog would count as a stall of the long run.
+    let drain_timeout = Duration::try_from_secs_f64(bench.common.drain_timeout).context("--drain-timeout")?;
+    let ended = Instant::now();
+    while !run.ledger.is_settled() && ended.elapsed() < drain_timeout {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
     Ok(rate)
 }
 
