@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
+use crate::payload::PayloadPool;
 use crate::wire::LANE_MAX;
 
 /// Flags that every scenario understands.
@@ -97,6 +98,11 @@ pub struct Common {
 }
 
 impl Common {
+    /// The payloads that the flags describe.
+    pub fn payloads(&self) -> PayloadPool {
+        PayloadPool::new(self.seed, self.payload).with_events(self.events)
+    }
+
     /// The headers that say who asks.
     pub fn identity(&self) -> Vec<(&'static str, String)> {
         let token = self.token.iter().map(|token| ("authorization", format!("Bearer {token}")));

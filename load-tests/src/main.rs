@@ -7,7 +7,6 @@ mod broker_process;
 mod client;
 mod database_wire;
 mod engine;
-mod event;
 mod figures;
 mod ledger;
 mod payload;

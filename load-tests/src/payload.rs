@@ -4,12 +4,11 @@
 //! at a place that follows from lane and sequence number: cheap to write, cheap to compare, and so rarely overlapping
 //! inside one segment that a compressor finds nothing to share. With `--events`, it is an [`event`] instead.
 
+mod event;
+
 use core::fmt::NumBuffer;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-
-use crate::args::Common;
-use crate::event;
 
 /// Room for the three numbers, the dots and the quotes.
 pub const PAYLOAD_BYTES_MIN: usize = 64;
@@ -51,9 +50,9 @@ impl PayloadPool {
         Self { text, payload_bytes, has_events: false }
     }
 
-    /// The pool that the flags describe.
-    pub fn of(common: &Common) -> Self {
-        Self { has_events: common.events, ..Self::new(common.seed, common.payload) }
+    /// Chooses between JSON events and random text.
+    pub fn with_events(self, has_events: bool) -> Self {
+        Self { has_events, ..self }
     }
 
     /// Appends the payload of one message, quotes included.

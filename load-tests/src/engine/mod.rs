@@ -123,7 +123,7 @@ impl Bench {
     pub fn with(common: &Common, endpoint: Arc<Endpoint>, sampler: Sampler, duration_default: f64) -> Self {
         eprintln!("driving http://{} ({})", endpoint.host, sampler.describe());
         Self {
-            payloads: Arc::new(PayloadPool::of(common)),
+            payloads: Arc::new(common.payloads()),
             duration: Duration::from_secs_f64(common.duration.unwrap_or(duration_default)),
             every: Duration::from_secs_f64(common.every.unwrap_or(5.0)),
             common: common.clone(),

@@ -13,7 +13,6 @@ use super::tally::Tally;
 use super::{Batch, Consumer, Keys, Peer, Producer};
 use crate::args::Common;
 use crate::figures::Quantiles;
-use crate::payload::PayloadPool;
 use crate::wire::Part;
 
 const BACKLOG_POLL: Duration = Duration::from_millis(2);
@@ -62,7 +61,7 @@ impl Driver {
     /// Connects the clients. The producers wait for [`Driver::offer`].
     pub async fn connect(peer: &impl Peer, common: &Common, shape: Shape) -> Result<Driver> {
         let drain_timeout = Duration::try_from_secs_f64(common.drain_timeout).context("--drain-timeout")?;
-        let tally = Arc::new(Tally::new(PayloadPool::of(common), shape.lanes));
+        let tally = Arc::new(Tally::new(common.payloads(), shape.lanes));
         let (schedule, mut clients) = (watch::Sender::new(None), JoinSet::new());
         for _ in 0..shape.consumers {
             let (mut consumer, tally) = (peer.consumer(shape.pop_batch).await?, tally.clone());

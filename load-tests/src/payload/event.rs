@@ -6,7 +6,7 @@ use std::io::Write;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::payload::{Stamp, take_number};
+use super::{Stamp, take_number};
 
 /// Appends the event, and pads it to `bytes` if it is shorter.
 pub fn write(out: &mut Vec<u8>, &Stamp { lane, seq, due_us }: &Stamp, bytes: usize) {
