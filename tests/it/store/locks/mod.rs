@@ -155,7 +155,11 @@ async fn shared_appends_with_outdated_addresses_do_not_deadlock() {
         broker.push_ids("q", partition, ["m"]).await;
     }
     let db = broker.stop_keeping_the_database().await;
-    let pool = sqlx::postgres::PgPoolOptions::new().max_connections(8).connect(&db.url).await.unwrap();
+    let pool = sqlx::postgres::PgPoolOptions::new()
+        .max_connections(8)
+        .connect_with((*db.pool.connect_options()).clone())
+        .await
+        .unwrap();
     let work = async |is_writer: bool| {
         for _ in 0..300 {
             let mut tx = pool.begin().await.unwrap();
