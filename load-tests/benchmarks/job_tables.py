@@ -4,10 +4,9 @@ from collections.abc import Callable
 
 from .results import Results, Row
 from .ties import is_tie
-from .wording import NO_FIGURES, TIE, machine_name, number, table
+from .wording import NO_FIGURES, TIE, number, provenance, table
 
 HIGHER_IS_BETTER = {"push_rate", "work_rate", "rate"}
-VERSION_NAMES = {"regent": "Regent", "postgres": "PostgreSQL", "redis": "Redis", "node": "Node.js", "python": "Python"}
 
 
 def compared(rows: list[Row], row: Row, key: str) -> str:
@@ -42,8 +41,7 @@ def transaction_table(rows: list[Row]) -> str:
 def passage(results: Results, name: str, tables: Callable[[list[Row]], str]) -> str:
     if not (part := results["parts"].get(name)):
         return NO_FIGURES
-    versions = ", ".join(f"{VERSION_NAMES[program]} {version}" for program, version in part["setup"]["versions"].items())
-    return f"{tables(part['rows'])}\n\nThis ran on {machine_name(part['setup'])}, with {versions}."
+    return f"{tables(part['rows'])}\n\n{provenance(part['setup'])}"
 
 
 def jobs(results: Results) -> str:

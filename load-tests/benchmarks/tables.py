@@ -5,9 +5,8 @@ from collections.abc import Iterable
 from .best import best
 from .results import Results, Row, is_overloaded, select
 from .ties import RATIO_MIN, ties_with_regent
-from .wording import CLIENTS, DURABLE, EVENT_RATES, JOBS, PEERS, TIE, TRAFFIC, number, table
+from .wording import CLIENTS, DURABLE, EVENT_RATES, JOBS, PEERS, SECONDS_PER_DAY, TIE, TRAFFIC, number, table
 
-SECONDS_PER_DAY = 86_400
 EVENT_PEERS = ("regent", "nats-safe", "rabbitmq-safe")
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from unittest.mock import Mock
 
-from . import job_tables, pages, results, tables
+from . import fleet_tables, job_tables, pages, results, tables
 from .losses import losses
 from .parts import PARTS
 from .results import BenchError, Results, Row
@@ -21,7 +21,11 @@ def tied_results(root: Path) -> Results:
     paced: Row = {"setup": "plain", "traffic": "single", "offered": 300, "rate": 300, "cpu_us": 900, "p50_ms": 3, "p99_ms": 9}
     costs = {"postgres_cpu_us": 200, "broker_cpu_us": 150, "grown_bytes": 310, "wal_bytes": 500}
     at_a_million = ["peak_mib", "idle_percent", "created_per_second", "partition_bytes", "restart_s"]
+    fleet: Row = {"minutes": 60, "capacity": 8_000, "offered": 5_000, "rate": 5_000, "stored_mib": 1_000, **costs}
+    fleet |= dict.fromkeys(["p50_ms", "p99_ms", "worst_p99_ms", "broker_mib", "stall_count", "lag_age_median_s", "lag_age_max_s"], 20)
     rows: dict[str, list[Row]] = {
+        "sustained": [fleet | {"broker": broker} for broker in ("regent", "nats", "nats")],
+        "history": [fleet | {"partitions": 10_000, "retention_seconds": 400}],
         "batch100": [{"peer": peer, "traffic": traffic, **full} for peer in [*DURABLE, *NON_DURABLE, "sqs"] for traffic in TRAFFIC | JOBS],
         "single": [{"peer": peer, **paced} for peer in DURABLE],
         "events": [
@@ -37,8 +41,10 @@ def tied_results(root: Path) -> Results:
     tied = results.begin(root, Path(__file__))
     tied["versions"] = dict.fromkeys(["regent", "postgres", "nats", "rabbitmq"], "1.0")
     tied["parts"] = {name: {"seconds": 1, "commands": ["""load '{"a":1}'"""], "rows": rows.get(name, [])} for name in PARTS}
-    for name in results.STANDALONE:
+    for name in results.STANDALONE - results.LONG:
         del tied["parts"][name]
+    for name in results.LONG:
+        tied["parts"][name]["setup"] = results.setup_of(tied, {"regent": "1.0"})
     return tied
 
 
@@ -217,10 +223,24 @@ class Benchmarks(unittest.TestCase):
         self.assertRaisesRegex(BenchError, "another binary", results.resume, saved, results.begin(self.root, self.root / "README.md"))
 
     def test_new_results_keep_only_the_long_parts(self) -> None:
-        self.results["parts"]["sustained"] = {"seconds": 1, "commands": [], "rows": [{"rate": 7}]}
-        results.save(self.root, self.results)
         restarted = results.restart(self.root, results.begin(self.root, self.root / "README.md"))
-        self.assertEqual(restarted["parts"], {"sustained": self.results["parts"]["sustained"]})
+        self.assertEqual(restarted["parts"], {name: self.results["parts"][name] for name in ("sustained", "history")})
+
+    def test_the_fleet_compares_each_figure_with_the_best_setup_that_kept_up(self) -> None:
+        _, shared, split = self.results["parts"]["sustained"]["rows"]
+        shared |= {"postgres_cpu_us": 0, "p50_ms": 30}
+        split |= {"postgres_cpu_us": 0, "broker_cpu_us": 170, "p50_ms": 12}
+        expected = "| Regent | 350 | 20 | 20 |\n| NATS JetStream | 150 | 12 | 20 |"
+        self.assertIn(expected, fleet_tables.short_comparison(self.results))
+        shared["rate"] = 4_000
+        self.assertIn("| NATS JetStream | 170 | 12 |", fleet_tables.sustained(self.results))
+        split["rate"] = 4_000
+        self.assertIn("| NATS JetStream | Overloaded |", fleet_tables.sustained(self.results))
+
+    def test_a_week_of_history_is_derived_from_the_bytes_per_message_of_the_model(self) -> None:
+        passage = fleet_tables.history(self.results)
+        self.assertIn("200 messages each.\nIn it, a message took 524 bytes", passage)
+        self.assertIn("| 4,000 | 2,420 | 1,270 | 173 |", passage)
 
     def test_a_long_run_has_the_costs_of_its_last_third_and_fails_if_it_falls_behind(self) -> None:
         early = {"minute": 1, "acked_per_second": 6_000, "broker_cores": 0.1, "postgres_cores": 0.1, "wal_bytes_per_second": 1}

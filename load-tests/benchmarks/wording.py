@@ -22,6 +22,8 @@ TRAFFIC = {
 JOBS = {"jobs10": "Jobs in batches of 10", "jobs1": "Single jobs"}
 LOADS = {language: f"{name} client" for language, name in CLIENTS.items()} | TRAFFIC | JOBS
 EVENT_RATES = (300, 2_000)
+PROGRAMS = {"regent": "Regent", "postgres": "PostgreSQL", "nats": "NATS", "redis": "Redis", "node": "Node.js", "python": "Python"}
+SECONDS_PER_DAY = 86_400
 
 
 def number(value: float) -> str:
@@ -34,9 +36,9 @@ def load_name(traffic: str, offered: float | None) -> str:
     return f"{LOADS[traffic]}, at {rate}"
 
 
-def machine_name(setup: Setup) -> str:
-    machine = setup["machine"]
-    return f"{machine['cores']} cores ({machine['cpu']})"
+def provenance(setup: Setup) -> str:
+    machine, versions = setup["machine"], ", ".join(f"{PROGRAMS[program]} {version}" for program, version in setup["versions"].items())
+    return f"This ran on {machine['cores']} cores ({machine['cpu']}), with {versions}."
 
 
 def table(head: list[str], rows: list[list[str]], text_columns: int = 1) -> str:
