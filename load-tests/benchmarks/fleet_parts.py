@@ -4,11 +4,10 @@ import shutil
 from statistics import mean, median
 from typing import Any
 
-from .results import CHART, BenchError, Row, is_overloaded
+from .results import CHART, BenchError, Row, is_overloaded, load
 from .runner import Runner
 
 TRAFFIC = "--events --push-batch 100 --pop-batch 1000"
-REGENT = f"--pattern random {TRAFFIC}"
 PARTITIONS = 1_000_000
 NATS_SETUPS = ("atomic", "split-atomic")
 # The model of a long history divides the partitions and the embedded server's largest WAL by this, and checks retention as often as it can.
@@ -48,26 +47,34 @@ def regent_row(runner: Runner, run: dict[str, Any]) -> Row:
     if is_overloaded(row) and not runner.limits:
         raise BenchError(f"the broker carried only {row['rate']:.0f} of {row['offered']:.0f} messages per second")
     runner.versions |= {"regent": run["versions"]["broker"], "postgres": run["versions"]["postgres"].split()[0]}
-    return row
+    return row | {key: run["extra"][key] for key in ("last_third_memory_growth", "last_third_database_growth")}
 
 
 def sustained(runner: Runner) -> list[Row]:
-    arguments = f'steady --broker-cmd "$CMD" {REGENT} --chart "$CHART"'
+    arguments = f'steady --broker-cmd "$CMD" --pattern random {TRAFFIC} --chart "$CHART"'
     (run,) = runner.load(arguments, partitions=PARTITIONS, short_run=12, share_of_capacity=0.6, duration=3600, every=60)
-    further = ("stall_count", "lag_age_median_s", "lag_age_max_s", "last_third_memory_growth", "last_third_database_growth")
-    rows = [{"broker": "regent", **regent_row(runner, run), **{key: run["extra"][key] for key in further}}]
+    further = ("stall_count", "lag_age_median_s", "lag_age_max_s")
+    row = {"broker": "regent", **regent_row(runner, run), **{key: run["extra"][key] for key in further}}
+    shutil.copyfile(runner.variables["CHART"], runner.root / CHART)
+    return [row]
+
+
+def sustained_nats(runner: Runner) -> list[Row]:
+    """Offers the rate of Regent's saved run."""
+    rows, offered = [], load(runner.root)["parts"]["sustained"]["rows"][0]["offered"]
     for setup in NATS_SETUPS:
         arguments = f'steady-nats --nats-server "$NATS_SERVER" --setup {setup} {TRAFFIC}'
         # NATS reaches its final size as soon as its first messages expire.
-        (run,) = runner.load(arguments, partitions=PARTITIONS, short_run=12, rate=rows[0]["offered"], duration=360, every=60)
+        (run,) = runner.load(arguments, partitions=PARTITIONS, short_run=12, rate=offered, duration=360, every=60)
         runner.versions["nats"] = run["versions"]["broker"]
         rows.append({"broker": "nats", "setup": setup, **summary(run)})
-    shutil.copyfile(runner.variables["CHART"], runner.root / CHART)
     return rows
 
 
 def history(runner: Runner) -> list[Row]:
     partitions, seconds = PARTITIONS // MODEL_SCALE, MODEL_RETENTION_SECONDS
-    arguments = f'steady --broker-cmd "$CMD --retention-interval-ms 100" {REGENT} --dedup-window 60 --max-wal {WAL_MIB_MAX // MODEL_SCALE}'
-    (run,) = runner.load(arguments, partitions=partitions, rate=6_000, retention=seconds, duration=seconds * 3 // 2, every=60)
+    # With so few partitions, random ones would repeat within a push, and share a segment.
+    arguments = f'steady --broker-cmd "$CMD --retention-interval-ms 100" --pattern distinct {TRAFFIC}'
+    arguments += f" --dedup-window 60 --max-wal {WAL_MIB_MAX // MODEL_SCALE}"
+    (run,) = runner.load(arguments, partitions=partitions, rate=6_000, retention=seconds, duration=seconds * 2, every=60)
     return [regent_row(runner, run) | {"partitions": partitions, "retention_seconds": seconds}]

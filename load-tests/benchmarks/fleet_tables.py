@@ -1,6 +1,6 @@
 """The passages about the long runs with the traffic of a fleet."""
 
-from .results import Results, Row, is_overloaded
+from .results import BenchError, Results, Row, is_overloaded
 from .wording import DURABLE, SECONDS_PER_DAY, number, provenance, table
 
 HISTORY_DAYS = 7
@@ -16,7 +16,10 @@ def regent_run(results: Results) -> Row:
 
 def comparison(results: Results, measures: dict[str, str]) -> str:
     """Each figure of a broker is the lowest among its setups that carried the load."""
-    runs = [run | {"cpu_us": run["broker_cpu_us"] + run["postgres_cpu_us"]} for run in results["parts"]["sustained"]["rows"]]
+    ours, peers = results["parts"]["sustained"], results["parts"]["sustained-nats"]
+    runs = [run | {"cpu_us": run["broker_cpu_us"] + run["postgres_cpu_us"]} for run in ours["rows"] + peers["rows"]]
+    if len({run["offered"] for run in runs}) > 1 or ours["setup"]["machine"] != peers["setup"]["machine"]:
+        raise BenchError("NATS ran at another rate or on another machine than Regent. Run: make bench ARGS=sustained-nats")
 
     def cells(broker: str, name: str) -> list[str]:
         carried = [run for run in runs if run["broker"] == broker and not is_overloaded(run)]
@@ -41,6 +44,7 @@ def short_comparison(results: Results) -> str:
 
 def sustained(results: Results) -> str:
     run = regent_run(results)
+    setup, peer_setup = (results["parts"][name]["setup"] for name in ("sustained", "sustained-nats"))
     postgres, broker = (run[key] * run["rate"] / 1e6 for key in ("postgres_cpu_us", "broker_cpu_us"))
     sentences = [
         f"Regent's full load was {number(run['capacity'])} messages per second.",
@@ -49,7 +53,7 @@ def sustained(results: Results) -> str:
         f"The number of stalls, in which a delivery took over a second, was {run['stall_count']:.0f}.",
         f"The consumer lag in Prometheus had a median age of {number(run['lag_age_median_s'])} seconds, "
         f"and at most {number(run['lag_age_max_s'])}.",
-        provenance(results["parts"]["sustained"]["setup"]),
+        provenance({**setup, "versions": setup["versions"] | peer_setup["versions"]}),
     ]
     return comparison(results, HEADLINE_MEASURES | FURTHER_MEASURES) + "\n\n" + "\n".join(sentences)
 

@@ -126,5 +126,6 @@ PARTS: dict[str, Callable[[Runner], list[Row]]] = {
     "transactions": partial(job_libraries, arguments='"$BINARY" --in-transactions', warmup=2, duration=5),
     "backoff": backoff,
     "sustained": fleet_parts.sustained,
+    "sustained-nats": fleet_parts.sustained_nats,
     "history": fleet_parts.history,
 }

@@ -14,10 +14,10 @@ FILE = "docs/reference/benchmarks.json"
 CHART = "docs/reference/steady.svg"
 # The same threshold as in `regent-load compare`.
 CARRIED_MIN = 0.95
-# No figure of these parts is compared with another part's. Each records its own setup, so it can be measured later on another binary.
-STANDALONE = {"backoff", "jobs", "transactions", "sustained", "history"}
-# These take so long that they run only if they are named. A new results file keeps their figures.
-LONG = {"sustained", "history"}
+# These parts take so long that they run only if they are named. A new results file keeps their figures.
+LONG = {"sustained", "sustained-nats", "history"}
+# No figure of these parts is compared with one of the rest. Each records its own setup, so it can be measured later on another binary.
+STANDALONE = {"backoff", "jobs", "transactions"} | LONG
 
 # The conditions and figures of one measurement. `offered` is a fixed rate, or None for full load.
 Row = dict[str, Any]

@@ -24,7 +24,8 @@ def tied_results(root: Path) -> Results:
     fleet: Row = {"minutes": 60, "capacity": 8_000, "offered": 5_000, "rate": 5_000, "stored_mib": 1_000, **costs}
     fleet |= dict.fromkeys(["p50_ms", "p99_ms", "worst_p99_ms", "broker_mib", "stall_count", "lag_age_median_s", "lag_age_max_s"], 20)
     rows: dict[str, list[Row]] = {
-        "sustained": [fleet | {"broker": broker} for broker in ("regent", "nats", "nats")],
+        "sustained": [fleet | {"broker": "regent"}],
+        "sustained-nats": [fleet | {"broker": "nats", "setup": setup} for setup in ("atomic", "split-atomic")],
         "history": [fleet | {"partitions": 10_000, "retention_seconds": 400}],
         "batch100": [{"peer": peer, "traffic": traffic, **full} for peer in [*DURABLE, *NON_DURABLE, "sqs"] for traffic in TRAFFIC | JOBS],
         "single": [{"peer": peer, **paced} for peer in DURABLE],
@@ -224,10 +225,10 @@ class Benchmarks(unittest.TestCase):
 
     def test_new_results_keep_only_the_long_parts(self) -> None:
         restarted = results.restart(self.root, results.begin(self.root, self.root / "README.md"))
-        self.assertEqual(restarted["parts"], {name: self.results["parts"][name] for name in ("sustained", "history")})
+        self.assertEqual(restarted["parts"], {name: self.results["parts"][name] for name in ("sustained", "sustained-nats", "history")})
 
     def test_the_fleet_compares_each_figure_with_the_best_setup_that_kept_up(self) -> None:
-        _, shared, split = self.results["parts"]["sustained"]["rows"]
+        shared, split = self.results["parts"]["sustained-nats"]["rows"]
         shared |= {"postgres_cpu_us": 0, "p50_ms": 30}
         split |= {"postgres_cpu_us": 0, "broker_cpu_us": 170, "p50_ms": 12}
         expected = "| Regent | 350 | 20 | 20 |\n| NATS JetStream | 150 | 12 | 20 |"
@@ -236,6 +237,8 @@ class Benchmarks(unittest.TestCase):
         self.assertIn("| NATS JetStream | 170 | 12 |", fleet_tables.sustained(self.results))
         split["rate"] = 4_000
         self.assertIn("| NATS JetStream | Overloaded |", fleet_tables.sustained(self.results))
+        split["offered"] = 4_000
+        self.assertRaisesRegex(BenchError, "another rate", fleet_tables.sustained, self.results)
 
     def test_a_week_of_history_is_derived_from_the_bytes_per_message_of_the_model(self) -> None:
         passage = fleet_tables.history(self.results)
@@ -247,6 +250,7 @@ class Benchmarks(unittest.TestCase):
         early |= {"p50_ms": 1, "p99_ms": 900, "broker_mib": 10, "database_mib": 10}
         late = early | {"minute": 3, "postgres_cores": 0.6, "wal_bytes_per_second": 12e6, "p99_ms": 20}
         extra = {"short_run_per_second": None, "offered_per_second": 6_000}
+        extra |= {"last_third_memory_growth": 0, "last_third_database_growth": 0}
         runner = Mock(versions={}, limits={})
         runner.load.return_value = [{"series": [early, early, late], "extra": extra, "versions": {"broker": "1", "postgres": "18"}}]
         (row,) = PARTS["history"](runner)
