@@ -15,7 +15,7 @@ use crate::config::RetentionConfig;
 use crate::ids::PartitionId;
 use crate::store::Store;
 use crate::store::retention::age_lists::{AgeList, Aged, LIST_MAX};
-use crate::store::retention::age_scan::{ScannedList, ScannedPartition};
+use crate::store::retention::age_scan::{LISTS_MAX, ScannedList, ScannedPartition};
 
 /// The number of rows per query when repairing or compacting `queen.log_age_lists`.
 const PAGE: i64 = 1000;
@@ -60,8 +60,12 @@ impl AgeScan {
             let young = lists.begun_at..now;
             let mut page = store.page_lists(lists.after, PAGE, Some(&young)).await?;
             lists.read(&page);
-            if !page.is_empty() {
-                page.retain(|scanned| !young.contains(&scanned.list.oldest_at));
+            let rows = page.len();
+            page.retain(|scanned| !young.contains(&scanned.list.oldest_at));
+            let checked: usize = page.iter().map(|scanned| scanned.list.partitions).sum();
+            // Such a queue also adds rows between any two pages, so the last page is not empty.
+            lists.all_read = rows < LISTS_MAX as usize && checked < PAGE as usize;
+            if rows > 0 {
                 pack(store, &page).await?;
                 return Ok(0);
             }
@@ -111,7 +115,6 @@ impl AgeScan {
 
 impl Lists {
     fn read(&mut self, page: &[ScannedList]) {
-        self.all_read = page.is_empty();
         for scanned in page {
             let listed = match scanned.what {
                 Aged::Segments => &mut self.segments,

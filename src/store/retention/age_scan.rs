@@ -18,7 +18,7 @@ use crate::store::statement::sql_file;
 /// older than the scan. Their push may not have committed yet when the scan read that table.
 const SETTLED_SECONDS: f64 = 30.0;
 /// The maximum number of rows of `queen.log_age_lists` to read in one query.
-const LISTS_MAX: i64 = 1000;
+pub const LISTS_MAX: i64 = 1000;
 
 /// A row of `queen.log_age_lists`, with its partitions split by whether they still hold data.
 #[derive(Clone, Debug)]

@@ -307,6 +307,29 @@ async fn a_page_of_the_repair_scan_has_any_number_of_unchecked_partitions() {
     assert_eq!(live, [&[0][..], &[100; 500], &[0; 2]].concat());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_repair_scan_ends_although_a_list_is_added_before_each_of_its_pages() {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    broker.db.walked().await;
+    broker.push_ids("q", "lost", ["a"]).await;
+    // The scan updates its position before each page.
+    for statement in [
+        "UPDATE queen.log_segments SET created_at = now() - interval '1 hour'",
+        "DELETE FROM queen.log_age_lists WHERE kind = 0",
+        "CREATE FUNCTION queen.add_list() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+           INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
+           SELECT 1, id, clock_timestamp(), ARRAY[1000000] FROM queen.queues;
+           RETURN NULL; END $$",
+        "CREATE TRIGGER add_list AFTER UPDATE OF walk_after ON queen.loop_leases
+           FOR EACH ROW EXECUTE FUNCTION queen.add_list()",
+        "UPDATE queen.loop_leases SET walk_after = 0 WHERE name = 'age_lists'",
+    ] {
+        broker.db.execute(statement).await;
+    }
+    broker.db.walked().await;
+    assert_eq!(entries(&broker.db, UNLISTED).await, []);
+}
+
 /// Retention dates the list of a postponed partition in the future, behind those of new pushes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_repair_scan_adds_a_lost_partition_but_no_postponed_one() {
