@@ -17,6 +17,10 @@ const HAS_STAGED: &str = "SELECT EXISTS (SELECT FROM unnest($2::text[]) AS u (qu
      WHERE (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND queue = u.queue LIMIT 1) \
        OR (SELECT true FROM queen.staged_timers WHERE tenant = $1 AND queue = u.queue LIMIT 1))";
 
+const HAS_STAGED_ACKS: &str = "SELECT (SELECT true FROM queen.staged_acks WHERE group_id = ANY (ARRAY( \
+       SELECT (SELECT id FROM queen.consumer_groups WHERE queue_id = u.id AND name = $2) FROM unnest($1::int[]) AS u (id))) \
+     ORDER BY writer DESC, id DESC LIMIT 1) IS NOT NULL";
+
 /// A schedule never ends, so it does not count. More timers than the sample may hide one that does.
 const HAS_DELAYED: &str = "SELECT EXISTS (SELECT FROM unnest($2::text[]) AS u (queue), \
        LATERAL (SELECT count(*) > $3 OR bool_or(repeat IS NULL) AS is_delayed FROM ( \
@@ -67,6 +71,11 @@ impl Store {
     /// Whether SQL has committed a message or a change of a timer for one of the queues, which no broker has stored yet.
     pub async fn has_staged(&self, tenant: TenantId, queues: &[String]) -> StoreResult<bool> {
         sqlx::query_scalar(HAS_STAGED).bind(tenant.0).bind(queues).fetch_one(&self.pool).timed(DURING).await
+    }
+
+    /// Whether the group has committed a `queen.ack` on one of the queues, of which no broker has learned yet.
+    pub async fn has_staged_acks(&self, queues: &[QueueId], group: &str) -> StoreResult<bool> {
+        sqlx::query_scalar(HAS_STAGED_ACKS).bind(ids(queues)).bind(group).fetch_one(&self.pool).timed(DURING).await
     }
 
     pub async fn has_delayed(&self, tenant: TenantId, queues: &[String]) -> StoreResult<bool> {

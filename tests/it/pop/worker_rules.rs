@@ -131,6 +131,29 @@ async fn an_empty_pop_reports_leased_paused_and_spooled_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_behind_an_unprocessed_ack_from_sql_is_arriving() {
+    let broker = TestBroker::start().await;
+    broker
+        .db
+        .execute("CREATE FUNCTION queen.keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
+        .await;
+    broker
+        .db
+        .execute("CREATE TRIGGER keep BEFORE DELETE ON queen.staged_acks FOR EACH ROW EXECUTE FUNCTION queen.keep()")
+        .await;
+    for (queue, ids, expected) in [("shop.done", &["a"][..], "none"), ("shop.log", &["a", "b"], "arriving")] {
+        broker.push_ids(queue, "p", ids.iter().copied()).await;
+        let popped = broker.pop_reply(&Pop::queue(queue).batch(1)).await.expect(200).json();
+        sqlx::query("SELECT queen.ack($1)").bind(popped["leaseId"].as_str()).execute(&broker.db.pool).await.unwrap();
+        assert_eq!(unfinished(&broker, Pop::queue(queue)).await, expected);
+    }
+    assert_eq!(unfinished(&broker, namespace()).await, "arriving");
+    broker.push_ids("other", "p", ["leased"]).await;
+    assert_eq!(broker.pop(&Pop::queue("other")).await.ids(), ["leased"]);
+    assert_eq!(unfinished(&broker, Pop::queue("other")).await, "waiting");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leased_message_is_found_beyond_the_first_partitions() {
     let broker = TestBroker::start().await;
     let items = (0..1001).map(|nth| json!({"queue": "q", "partition": nth.to_string(), "payload": 1}));

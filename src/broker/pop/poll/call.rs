@@ -30,6 +30,8 @@ pub struct PopCall {
     pub(super) has_missed_queue: bool,
     /// What the pop's first poll has found outside the partitions, if it reports unfinished messages.
     pub(super) unstored: Option<Unfinished>,
+    /// Whether that poll has found an ack from SQL that was not processed yet, and which may release waiting messages.
+    pub(super) has_staged_acks: bool,
     pub(super) has_polled: bool,
     pub(super) waiting: Option<Waiting>,
 }
@@ -45,6 +47,7 @@ impl PopCall {
             registered_on: None,
             has_missed_queue: false,
             unstored: None,
+            has_staged_acks: false,
             has_polled: false,
             waiting: None,
         }

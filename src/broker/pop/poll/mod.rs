@@ -162,6 +162,8 @@ impl PopPath {
         };
         if is_first && call.request.worker.reports_unfinished {
             call.unstored = Some(Box::pin(unfinished::unstored(&self.store, &call.request)).await?);
+            let queues = Box::pin(self.queue_ids(&call.request.scope)).await?;
+            call.has_staged_acks = Box::pin(self.store.has_staged_acks(&queues, &call.request.group)).await?;
         }
         if call.is_last_poll() || self.stop.is_cancelled() {
             return self.respond_empty(call, &empty).await.map(Some);
@@ -216,6 +218,9 @@ impl PopPath {
             let queues = Box::pin(self.queue_ids(&request.scope)).await?;
             *found =
                 Box::pin(unfinished::add_stored(&self.store, &self.ready, &queues, &request.group, *found)).await?;
+            if *found == Unfinished::Waiting && call.has_staged_acks {
+                *found = Unfinished::Arriving;
+            }
         }
         Ok(Popped { policy: empty.policy, unfinished, ..Popped::default() })
     }
@@ -228,7 +233,9 @@ impl PopPath {
         is_first: bool,
         mut handed: Option<Box<Claims>>,
     ) -> BrokerResult<PollResult> {
-        let (mut gone, mut skipping_since, mut may_check) = (0, None, !call.request.wait);
+        // A worker ends if it is told that the rest is waiting, so its pop must not time out during a check either.
+        let mut may_check = !call.request.wait || call.request.worker.reports_unfinished;
+        let (mut gone, mut skipping_since) = (0, None);
         let auto_acking = call.request.auto_ack.then(|| (Instant::now(), self.parking.count_auto_ack()));
         while gone < GONE_MAX {
             if auto_acking.is_some() {
