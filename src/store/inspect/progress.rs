@@ -17,8 +17,10 @@ const HAS_STAGED: &str = "SELECT EXISTS (SELECT FROM unnest($2::text[]) AS u (qu
      WHERE (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND queue = u.queue LIMIT 1) \
        OR (SELECT true FROM queen.staged_timers WHERE tenant = $1 AND queue = u.queue LIMIT 1))";
 
+/// Reads only the rows of the last 10,000 transactions, because deleted ones pile up beside an old snapshot.
 const HAS_STAGED_ACKS: &str = "SELECT (SELECT true FROM queen.staged_acks WHERE group_id = ANY (ARRAY( \
        SELECT (SELECT id FROM queen.consumer_groups WHERE queue_id = u.id AND name = $2) FROM unnest($1::int[]) AS u (id))) \
+       AND writer > greatest(pg_snapshot_xmax(pg_current_snapshot())::text::bigint - 10000, 0)::text::xid8 \
      ORDER BY writer DESC, id DESC LIMIT 1) IS NOT NULL";
 
 /// A schedule never ends, so it does not count. More timers than the sample may hide one that does.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::TimeDelta;
+use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::by_label::{self, Discovery};
@@ -215,10 +216,12 @@ impl PopPath {
         }
         let mut unfinished = call.unstored.map(|found| if empty.has_unread { Unfinished::Arriving } else { found });
         if let Some(found) = &mut unfinished {
+            // A worker ends if it is told that the rest is waiting, but an outstanding check may be about to release some.
+            let is_checking = Box::pin(self.await_checks(empty)).now_or_never().is_none();
             let queues = Box::pin(self.queue_ids(&request.scope)).await?;
             *found =
                 Box::pin(unfinished::add_stored(&self.store, &self.ready, &queues, &request.group, *found)).await?;
-            if *found == Unfinished::Waiting && call.has_staged_acks {
+            if *found == Unfinished::Waiting && (is_checking || call.has_staged_acks) {
                 *found = Unfinished::Arriving;
             }
         }
@@ -233,9 +236,7 @@ impl PopPath {
         is_first: bool,
         mut handed: Option<Box<Claims>>,
     ) -> BrokerResult<PollResult> {
-        // A worker ends if it is told that the rest is waiting, so its pop must not time out during a check either.
-        let mut may_check = !call.request.wait || call.request.worker.reports_unfinished;
-        let (mut gone, mut skipping_since) = (0, None);
+        let (mut gone, mut skipping_since, mut may_check) = (0, None, !call.request.wait);
         let auto_acking = call.request.auto_ack.then(|| (Instant::now(), self.parking.count_auto_ack()));
         while gone < GONE_MAX {
             if auto_acking.is_some() {
