@@ -34,7 +34,7 @@ def headline(results: Results) -> str:
     return (
         f"On {cores} cores shared with PostgreSQL, Regent [sustains **{number(run['offered'])} messages per second**]"
         f"(docs/reference/benchmarks.md#sustained-load) for {run['minutes']:.0f} minutes,\n"
-        "while each goes to a random one of a million partitions, and retention deletes as much as arrives."
+        "in pushes of 100 to random ones of a million partitions, while retention deletes as much as arrives."
     )
 
 

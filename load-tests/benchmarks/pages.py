@@ -4,18 +4,20 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from . import job_tables, tables
+from . import fleet_tables, job_tables, tables
 from .losses import losses
 from .parts import PARTS
-from .results import FILE, STANDALONE, BenchError, Results, load
+from .results import FILE, LONG, STANDALONE, BenchError, Results, load
 
 REGIONS: dict[str, dict[str, Callable[[Results], str]]] = {
-    "README.md": {"events": tables.event_costs, "batches": tables.batch_costs},
+    "README.md": {"headline": fleet_tables.headline, "sustained": fleet_tables.short_comparison},
     "docs/reference/benchmarks.md": {
         "setup": tables.setup,
         "noise": tables.noise,
         "events": tables.events,
+        "sustained": fleet_tables.sustained,
         "sizing": tables.sizing,
+        "history": fleet_tables.history,
         "cost": tables.cost,
         "unordered": tables.unordered,
         "losses": losses,
@@ -37,7 +39,7 @@ def fill(root: Path, page: str, results: Results) -> str:
 
 def generate(root: Path) -> dict[str, str]:
     results = load(root)
-    if missing := [name for name in PARTS if name not in results["parts"] and name not in STANDALONE]:
+    if missing := [name for name in PARTS if name not in results["parts"] and name not in STANDALONE - LONG]:
         raise BenchError(f"{FILE} is incomplete. Run: make bench ARGS='{' '.join(missing)}'")
     return {page: fill(root, page, results) for page in REGIONS}
 

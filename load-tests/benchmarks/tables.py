@@ -1,4 +1,4 @@
-"""The generated passages of the README and the benchmark page."""
+"""The passages about the short runs."""
 
 from collections.abc import Iterable
 
@@ -14,7 +14,7 @@ def figure(results: Results, row: Row, key: str) -> str:
     return number(row[key]) + (TIE if ties_with_regent(results, row, key) else "")
 
 
-def event_table(results: Results, has_latency: bool) -> str:
+def events(results: Results) -> str:
     def cells(peer: str, language: str) -> list[str]:
         paced, full = [best(results, peer, language, rate) for rate in EVENT_RATES], best(results, peer, language)
 
@@ -22,25 +22,12 @@ def event_table(results: Results, has_latency: bool) -> str:
             return "Overloaded" if is_overloaded(row) else " / ".join(figure(results, row, key) for key in keys)
 
         costs = [if_carried(row, "cpu_us") for row in (*paced, full)]
-        delays = [if_carried(row, "p50_ms", "p99_ms") for row in paced if has_latency]
+        delays = [if_carried(row, "p50_ms", "p99_ms") for row in paced]
         return [f"{PEERS[peer]}, {CLIENTS[language]}", *costs, figure(results, full, "rate"), *delays]
 
     head = ["Broker and client", *(f"CPU µs at {rate:,}/s" for rate in EVENT_RATES), "CPU µs at full load", "Events per second"]
-    head += [f"Delay in ms at {rate:,}/s" for rate in EVENT_RATES if has_latency]
+    head += [f"Delay in ms at {rate:,}/s" for rate in EVENT_RATES]
     return table(head, [cells(peer, language) for language in CLIENTS for peer in EVENT_PEERS])
-
-
-def event_costs(results: Results) -> str:
-    return event_table(results, has_latency=False)
-
-
-def events(results: Results) -> str:
-    return event_table(results, has_latency=True)
-
-
-def batch_costs(results: Results) -> str:
-    rows = [[name, *(figure(results, best(results, peer, traffic), "cpu_us") for traffic in TRAFFIC)] for peer, name in DURABLE.items()]
-    return table(["CPU µs per message", *TRAFFIC.values()], rows)
 
 
 def setup(results: Results) -> str:

@@ -85,7 +85,7 @@ class Benchmarks(unittest.TestCase):
 
     def test_new_results_outdate_the_pages(self) -> None:
         pages.write(self.root)
-        self.change("regent", None, cpu_us=50)
+        self.results["parts"]["sustained"]["rows"][0]["p50_ms"] = 50
         results.save(self.root, self.results)
         self.assertRaisesRegex(BenchError, "README.md, docs/reference/benchmarks.md differ", pages.check, self.root)
 
@@ -117,13 +117,12 @@ class Benchmarks(unittest.TestCase):
         for cost, rounds, is_tie in ((70, [60, 70, 105], True), (70, [60, 70, 95], False), (150, [105, 150], True), (150, [150], False)):
             with self.subTest(rounds=rounds):
                 self.change("nats-safe", None, cpu_us=cost, cpu_us_by_round=list(rounds))
-                self.assertEqual(f"| {cost}† |" in tables.batch_costs(self.results), is_tie)
                 self.assertEqual(f"**{cost}†**" in tables.cost(self.results), is_tie)
                 self.assertEqual("NATS" in losses(self.results), cost < 100 and not is_tie)
 
     def test_close_medians_tie_although_the_rounds_do_not_overlap(self) -> None:
         self.change("nats-safe", None, cpu_us=95, cpu_us_by_round=[95])
-        self.assertRegex(tables.batch_costs(self.results), r"(?s)Regent \| 100 \|.* 95† ")
+        self.assertRegex(tables.cost(self.results), r"(?s)Regent \| \*\*100\*\* .*\*\*95†\*\*")
 
     def test_each_latency_ties_by_its_own_rounds(self) -> None:
         self.change("nats-safe", 300, "go", p50_ms=1, p50_ms_by_round=[1, 1, 2], p99_ms=5, p99_ms_by_round=[4, 5, 12])
@@ -148,15 +147,14 @@ class Benchmarks(unittest.TestCase):
     def test_each_figure_comes_from_the_best_setup(self) -> None:
         self.add_setup("atomic", None, cpu_us=25, cpu_us_by_round=[24, 26], rate=4_000)
         self.add_setup("split", None, cpu_us=300, rate=20_000)
-        self.assertIn("| NATS JetStream | 100† | 100† | 100† | 25 |", tables.batch_costs(self.results))
         self.assertIn("| **25** (20,000) |", tables.cost(self.results))
         self.assertIn("| No batching, at full load | NATS 4.0× | NATS 4.0× |", losses(self.results))
 
     def test_an_overloaded_setup_counts_only_if_all_are_overloaded(self) -> None:
         self.add_setup("split", 300, "go", rate=100, cpu_us=1, p50_ms=1)
-        self.assertIn("| NATS JetStream, Go | 900† |", tables.event_costs(self.results))
+        self.assertIn("| NATS JetStream, Go | 900† |", tables.events(self.results))
         self.change("nats-safe", 300, "go", rate=200)
-        self.assertIn("| NATS JetStream, Go | Overloaded |", tables.event_costs(self.results))
+        self.assertIn("| NATS JetStream, Go | Overloaded |", tables.events(self.results))
 
     def test_the_clients_have_no_latency_at_full_load(self) -> None:
         runner, figures = Mock(versions={}), {"cpu_us": 9, "p50_ms": 2, "p99_ms_by_round": [4]}
