@@ -17,6 +17,8 @@ async fn idle_workers_are_explained() {
     tokio::time::timeout(PATIENCE, advice).await.unwrap();
     broker.db.age_queue("q", 20).await;
     eventually(PATIENCE, async || {
+        // A slow check of the problems is reused for long. A change through the API ends that, but one in SQL does not.
+        broker.configure("other", json!({})).await;
         let said = says(&broker, 0, &["group", "g"]).await;
         said.contains("2 waiting, 1 holding leases") && said.contains("ordered=false")
     })
