@@ -34,7 +34,7 @@ def headline(results: Results) -> str:
     return (
         f"On {cores} cores shared with PostgreSQL, Regent [sustains **{number(run['offered'])} messages per second**]"
         f"(docs/reference/benchmarks.md#sustained-load) for {run['minutes']:.0f} minutes,\n"
-        "in pushes of 100 to random ones of a million partitions, while retention deletes as much as arrives."
+        "in pushes of 100 that are spread randomly over a million partitions, while retention deletes as much as arrives."
     )
 
 
@@ -48,7 +48,7 @@ def sustained(results: Results) -> str:
     postgres, broker = (run[key] * run["rate"] / 1e6 for key in ("postgres_cpu_us", "broker_cpu_us"))
     sentences = [
         f"Regent's full load was {number(run['capacity'])} messages per second.",
-        f"During the hour, PostgreSQL used {postgres:.2f} cores and the broker {broker:.2f}, "
+        f"In the last third, PostgreSQL used {postgres:.2f} cores and the broker {broker:.2f}, "
         f"and a message caused {number(run['wal_bytes'])} bytes of write-ahead log (WAL).",
         f"The number of stalls, in which a delivery took over a second, was {run['stall_count']:.0f}.",
         f"The consumer lag in Prometheus had a median age of {number(run['lag_age_median_s'])} seconds, "

@@ -33,7 +33,7 @@ def events(results: Results) -> str:
 def setup(results: Results) -> str:
     machine, versions = results["machine"], results["versions"]
     return (
-        f"Regent {versions['regent']} was measured "
+        f"The short runs measured Regent {versions['regent']} "
         f"with PostgreSQL {versions['postgres']}, NATS {versions['nats']} and RabbitMQ {versions['rabbitmq']}.\n"
         f"The machine had {machine['cores']} cores ({machine['cpu']}) and {machine['memory_gib']} GiB of memory."
     )
